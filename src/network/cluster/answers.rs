@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use openraft::raft::SnapshotResponse;
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
 
 use crate::error::{Error, Result};
 use crate::group::errand::Refused;
@@ -19,7 +19,7 @@ use crate::network::raft::command::{Item, RawPlace, place};
 use crate::network::raft::machine::{Supplier, snapshot};
 use crate::network::raft::runtime::blocking;
 use crate::network::raft::store::REQUEST_BYTES;
-use crate::network::raft::{NodeId, Raft, Vote};
+use crate::network::raft::{NodeId, Raft, Types, Vote};
 use crate::partition::Partition;
 use crate::replication::Place;
 use crate::types::{Offset, Timestamp};
@@ -34,10 +34,7 @@ impl Node {
         }
         match request {
             // Who is not ready has no answer: it is as if it were not there.
-            Request::Append(replica, request) => match self.replica(replica) {
-                Some(raft) => encode(&raft.append_entries(request).await),
-                None => Vec::new(),
-            },
+            Request::Append(replica, request) => self.follow(replica, request).await.unwrap_or_default(),
             Request::Vote(replica, request) => match self.replica(replica) {
                 Some(raft) => encode(&self.vote(raft, replica, request).await),
                 None => Vec::new(),
@@ -77,6 +74,16 @@ impl Node {
     /// A replica, if it is this node's that is meant.
     pub(crate) fn replica(&self, Replica { shard, node }: Replica) -> Option<&Raft> {
         self.rafts().get(shard as usize).filter(|_| self.is(node))
+    }
+
+    /// Takes a leader's entries, and answers once they are on the disk (S-1).
+    async fn follow(&self, replica: Replica, request: AppendEntriesRequest<Types>) -> Option<Vec<u8>> {
+        let last = request.entries.last().map(|last| last.log_id).or(request.prev_log_id);
+        let response = self.replica(replica)?.append_entries(request).await;
+        if let Some(last) = last.filter(|_| !seeded_bug!("cluster_log_not_synced")) {
+            self.taken_up().wal.until_synced(replica.shard, last.index).await.ok()?;
+        }
+        Some(encode(&response))
     }
 
     fn take_place(&self, charter: Charter, founders: Vec<(String, String)>) -> Result<(), Fault> {

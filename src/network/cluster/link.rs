@@ -10,15 +10,21 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotRespon
 use openraft::storage::Snapshot;
 use openraft::{AnyError, BasicNode, OptionalSend, RaftNetwork, RaftNetworkFactory};
 use serde::de::DeserializeOwned;
-use tokio::time::sleep;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
 
 use crate::network::cluster::request::{Replica, Request, decode, encode};
 use crate::network::peer::{Lane, Peers};
 use crate::network::raft::machine::Ledger;
-use crate::network::raft::{NodeId, ShardId, Types, Vote};
+use crate::network::raft::wal::Wal;
+use crate::network::raft::{LogId, NodeId, ShardId, Types, Vote};
 
 /// How long to leave a replica alone that could not be reached.
 const PAUSE: Duration = Duration::from_millis(50);
+/// How long the news of a commit waits for the next entries, to go with them.
+const NEWS_LINGER: Duration = Duration::from_millis(1);
+/// How long a replica's answer stands for the next one.
+const ANSWER_AGE_MAX: Duration = Duration::from_millis(20);
 /// How long a replica may take to fetch what it misses.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -31,6 +37,7 @@ pub(crate) struct Links {
     pub(crate) here: String,
     /// The first shard's, which knows where everybody is now.
     pub(crate) members: Arc<Ledger>,
+    pub(crate) wal: Arc<Wal>,
 }
 
 /// One shard's way to one node.
@@ -40,6 +47,10 @@ pub(crate) struct Link {
     target: NodeId,
     /// Where it was when it joined.
     address: String,
+    /// The last entry that it has confirmed, and when.
+    confirmed: Option<(LogId, Instant)>,
+    /// News of a commit that lingers.
+    news: JoinSet<()>,
 }
 
 type AskError<E = RaftError<NodeId>> = RPCError<NodeId, BasicNode, E>;
@@ -48,7 +59,15 @@ impl RaftNetworkFactory<Types> for Links {
     type Network = Link;
 
     async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> Link {
-        Link { links: self.clone(), target, address: node.addr.clone() }
+        Link { links: self.clone(), target, address: node.addr.clone(), confirmed: None, news: JoinSet::new() }
+    }
+}
+
+impl Links {
+    /// Waits until what a request calls committed is on this node's disk (S-2).
+    async fn until_true(&self, request: &AppendEntriesRequest<Types>) -> Result<(), NetworkError> {
+        let Some(committed) = request.leader_commit else { return Ok(()) };
+        self.wal.until_synced(self.shard, committed.index).await.map_err(|error| NetworkError::new(&error))
     }
 }
 
@@ -59,6 +78,30 @@ impl Link {
 
     fn replica(&self) -> Replica {
         Replica { shard: self.links.shard, node: self.target }
+    }
+
+    /// Whether a request says nothing new but how much is committed. Never so where a leader makes sure that it still
+    /// leads: the engine makes new links for that.
+    fn is_only_news(&self, request: &AppendEntriesRequest<Types>) -> bool {
+        let is_fresh =
+            |(last, at): (LogId, Instant)| Some(last) == request.prev_log_id && at.elapsed() < ANSWER_AGE_MAX;
+        request.entries.is_empty() && self.confirmed.is_some_and(is_fresh)
+    }
+
+    /// Sends news of a commit unless another request comes first. The engine would follow each entry with a request of its
+    /// own, and have the next entry wait for the answer.
+    fn tell_later(&mut self, request: AppendEntriesRequest<Types>, timeout: Duration) {
+        let (links, address, replica) = (self.links.clone(), self.address(), self.replica());
+        self.news.spawn(async move {
+            sleep(NEWS_LINGER).await;
+            if links.until_true(&request).await.is_ok() {
+                // The next heartbeat says it again.
+                let _ = links
+                    .peers
+                    .call(&address, Lane::Control, encode(&Request::Append(replica, request)), timeout)
+                    .await;
+            }
+        });
     }
 
     async fn ask<T: DeserializeOwned>(
@@ -95,8 +138,19 @@ impl RaftNetwork<Types> for Link {
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, AskError> {
-        let lane = if request.entries.is_empty() { Lane::Control } else { Lane::Bulk };
-        self.ask_raft(lane, &Request::Append(self.replica(), request), &option).await
+        self.news.abort_all();
+        self.news.detach_all();
+        if self.is_only_news(&request) {
+            self.tell_later(request, option.hard_ttl());
+            return Ok(AppendEntriesResponse::Success);
+        }
+        self.links.until_true(&request).await?;
+        let last = request.entries.last().map(|last| last.log_id);
+        let lane = if last.is_some() { Lane::Bulk } else { Lane::Control };
+        let response: AppendEntriesResponse<NodeId> =
+            self.ask_raft(lane, &Request::Append(self.replica(), request), &option).await?;
+        self.confirmed = last.filter(|_| response.is_success()).map(|last| (last, Instant::now()));
+        Ok(response)
     }
 
     async fn vote(

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use openraft::error::{ClientWriteError, Fatal};
+use openraft::raft::AppendEntriesRequest;
 use openraft::{BasicNode, EntryPayload, RaftMetrics, ServerState, SnapshotPolicy};
 use serde::de::DeserializeOwned;
 use tokio::sync::RwLock;
@@ -30,7 +31,7 @@ use crate::network::raft::machine::{Ledger, Machine};
 use crate::network::raft::runtime::blocking;
 use crate::network::raft::store::ShardLog;
 use crate::network::raft::wal::Wal;
-use crate::network::raft::{Entry, LogId, NodeId, Raft, ShardId};
+use crate::network::raft::{Entry, LogId, NodeId, Raft, ShardId, Vote};
 use crate::registry::Registry;
 use crate::ring::Notify;
 use crate::sync::plain::Mutex;
@@ -197,7 +198,7 @@ impl Node {
                 wal.space().until_there(|| wal.append(shard, [first.clone()])).await?;
             }
             let (peers, here, members) = (self.peers.clone(), self.settings.address.clone(), Arc::clone(&ledgers[0]));
-            let links = Links { shard, peers, here, members };
+            let links = Links { shard, peers, here, members, wal: Arc::clone(wal) };
             let noted = Some(Arc::clone(ledger.noted()));
             let log = ShardLog { wal: Arc::clone(wal), shard, node: identity.node, noted };
             let raft = Raft::new(identity.node, Arc::clone(&config), links, log, Machine(Arc::clone(ledger))).await;
@@ -287,9 +288,10 @@ impl Node {
     pub(crate) fn ended(&self) -> Option<Error> {
         let failure = |raft: &Raft| match raft.metrics().borrow().running_state.clone() {
             Ok(()) | Err(Fatal::Stopped) => None,
-            Err(failure) => Some(failure),
+            Err(failure) => Some(failure.to_string()),
         };
-        let failure = self.rafts().iter().find_map(failure)?;
+        let failure = self.rafts().iter().find_map(failure);
+        let failure = failure.or_else(|| self.taken_up.get()?.wal.failure().map(|error| error.to_string()))?;
         let what = format!("a replica that has failed ({failure}); look after the disk, and open the node again");
         Some(Error::Unsupported { what })
     }
@@ -448,8 +450,13 @@ impl Node {
         self.proposals.ask(shard, item).wait().await
     }
 
-    /// Has a shard's leader decide on a command, whoever that is by then; with the entry's index.
-    pub(crate) async fn have_decided(&self, shard: ShardId, command: Command, late: Instant) -> Result<(u64, Decided)> {
+    /// Has a shard's leader decide on a command, whoever that is by then; with the entry's id.
+    pub(crate) async fn have_decided(
+        &self,
+        shard: ShardId,
+        command: Command,
+        late: Instant,
+    ) -> Result<(LogId, Decided)> {
         let raft = &self.rafts()[shard as usize];
         while Instant::now() < late {
             let leader = raft.metrics().borrow().current_leader;
@@ -468,11 +475,30 @@ impl Node {
                 },
             };
             match proposed {
-                Some(Ok(decided)) => return Ok(decided),
+                Some(Ok((entry, decided))) => {
+                    self.learn_committed(shard, entry).await;
+                    return Ok((entry, decided));
+                }
                 Some(Err(_)) | None => sleep(PAUSE).await,
             }
         }
         Err(self.proposals.late())
+    }
+
+    /// Tells the replica here that an entry is committed, as its leader will a little later: who has sent waits for it.
+    async fn learn_committed(&self, shard: ShardId, entry: LogId) {
+        let (wal, vote) = (&self.taken_up().wal, Vote::new_committed(entry.leader_id.term, entry.leader_id.node_id));
+        let follows = !self.is(vote.leader_id.node_id) && wal.vote(shard) == Some(vote);
+        if follows && wal.extent(shard).last >= Some(entry) {
+            let news = AppendEntriesRequest {
+                vote,
+                prev_log_id: Some(entry),
+                entries: Vec::new(),
+                leader_commit: Some(entry),
+            };
+            // A replica that waits for its disk holds up no answer.
+            let _ = timeout(PAUSE, self.rafts()[shard as usize].append_entries(news)).await;
+        }
     }
 
     /// Has this node decide, if it leads.
@@ -486,7 +512,7 @@ impl Node {
             written.ok()?.await.ok()
         };
         match timeout(TRY, written).await {
-            Ok(Some(Ok(written))) => Ok((written.log_id.index, written.data)),
+            Ok(Some(Ok(written))) => Ok((written.log_id, written.data)),
             Ok(Some(Err(ClientWriteError::ForwardToLeader(forward)))) => Err(Fault::NotLeader(forward.leader_id)),
             Ok(Some(Err(ClientWriteError::ChangeMembershipError(_))) | None) | Err(_) => Err(Fault::NotReady),
         }

@@ -12,7 +12,7 @@ use crate::group::member::JoinSpec;
 use crate::network::cluster::visit::Visit;
 use crate::network::raft::checkpoint::Checkpoint;
 use crate::network::raft::command::{Command, Decided, Item, RawPlace};
-use crate::network::raft::{NodeId, ShardId, Types, Vote};
+use crate::network::raft::{LogId, NodeId, ShardId, Types, Vote};
 use crate::types::Offset;
 
 /// One node's question to another. What it answers stands beside it.
@@ -144,8 +144,8 @@ pub(crate) enum Fault {
     Refused(String),
 }
 
-/// What a proposal comes to, and the index of the entry.
-pub(crate) type Proposed = Result<(u64, Decided), Fault>;
+/// What a proposal comes to, and in which entry.
+pub(crate) type Proposed = Result<(LogId, Decided), Fault>;
 
 pub(crate) fn encode(message: &impl Serialize) -> Vec<u8> {
     postcard::to_allocvec(message).expect("memory takes whatever there is to say")

@@ -21,6 +21,7 @@ use crate::network::cluster::transactions;
 use crate::network::future::first;
 use crate::network::raft::checkpoint::Member;
 use crate::network::raft::command::{Command, Item, Origin};
+use crate::network::raft::runtime::blocking;
 use crate::network::raft::{NodeId, Raft, ShardId};
 
 /// How often a node looks after its shards.
@@ -78,8 +79,8 @@ async fn go_round(node: &Node) -> Result<Infallible> {
         if let Some(ended) = node.ended() {
             return Err(ended);
         }
-        node.groups().heed_term();
-        node.seats().look_after();
+        blocking(|| node.groups().heed_term());
+        blocking(|| node.seats().look_after());
         look_after(node).await;
         let now: Vec<u64> = node.rafts().iter().map(|raft| raft.metrics().borrow().current_term).collect();
         calm = if now == terms { calm + 1 } else { 0 };
@@ -107,7 +108,7 @@ async fn heed(node: Arc<Node>, shard: ShardId) {
         // First: groups may wait for the disk.
         node.note_shift();
         if shard == 0 && node.proposals().set_term(term) {
-            node.groups().heed_term();
+            blocking(|| node.groups().heed_term());
         }
         if metrics.changed().await.is_err() {
             return;
@@ -268,7 +269,7 @@ async fn propose(node: Arc<Node>, shard: ShardId) {
         let (origin, after) = (Origin { node: id, incarnation, number }, listed.index().max(node.proposals().told()));
         let command = Command { origin, at: clock.now().0, after, items };
         let late = asked[0].since + node.proposals().patience();
-        let decided = node.have_decided(shard, command, late).await;
+        let decided = node.have_decided(shard, command, late).await.map(|(entry, decided)| (entry.index, decided));
         if let (0, Ok((index, _))) = (shard, &decided) {
             node.proposals().note_told(*index);
         }

@@ -354,7 +354,7 @@ impl Mirror {
         let (visitor, after) = (guide.visitor(), *self.applied.borrow());
         let request = Request::Visit(Visit::Propose { shard, visitor, number, after, items });
         let accept = |proposed: Proposed| match proposed {
-            Ok(decided) => Some(Ok(decided)),
+            Ok((entry, decided)) => Some(Ok((entry.index, decided))),
             Err(Fault::Refused(what)) => Some(Err(Error::Unsupported { what })),
             Err(Fault::NotLeader(_) | Fault::NotReady) => None,
         };

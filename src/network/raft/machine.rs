@@ -187,7 +187,11 @@ impl Ledger {
         }
         let mut results = Vec::with_capacity(items.len());
         while results.len() < items.len() {
-            results.append(&mut self.space.until_there(|| self.act_on(&items[results.len()..])).await?);
+            let rest = &items[results.len()..];
+            results.append(&mut match rest.iter().all(|item| matches!(item, Item::Append { .. })) {
+                true => self.space.until_there_in_line(|| self.act_on(rest)).await?,
+                false => self.space.until_there(|| self.act_on(rest)).await?,
+            });
         }
         let decided = Decided(results);
         let answered = Answered { incarnation: origin.incarnation, number: origin.number, decided: decided.clone() };

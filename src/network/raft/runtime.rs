@@ -108,6 +108,13 @@ impl RngCore for Dice {
     }
 }
 
+/// Waits as long as a simulated disk takes to sync: now and then longer than a round trip, so that the power can go while
+/// other nodes are further than this one.
+pub(crate) async fn simulated_sync_time() {
+    let millis_max = if Dice.next_u64().is_multiple_of(4) { 200 } else { 5 };
+    tokio::time::sleep(Duration::from_millis(Dice.next_u64() % millis_max)).await;
+}
+
 /// How long to wait before a full disk is tried again.
 const FULL_PAUSE: Duration = Duration::from_millis(500);
 
@@ -125,14 +132,22 @@ impl Space {
     /// # Errors
     /// Those of `work` but for a full disk.
     pub(crate) async fn until_there<R>(&self, work: impl Fn() -> Result<R>) -> Result<R> {
-        let first = blocking(&work);
+        self.until_there_in_line(|| blocking(&work)).await
+    }
+
+    /// The same for what only copies into the page cache: to hand the other tasks to another thread would take longer.
+    ///
+    /// # Errors
+    /// As [`until_there`](Self::until_there).
+    pub(crate) async fn until_there_in_line<R>(&self, work: impl Fn() -> Result<R>) -> Result<R> {
+        let first = work();
         if !first.as_ref().is_err_and(Error::is_full) {
             return first;
         }
         let _waits = Arc::clone(&self.waiting);
         loop {
             tokio::time::sleep(FULL_PAUSE).await;
-            match blocking(&work) {
+            match work() {
                 Err(error) if error.is_full() => {}
                 done => return done,
             }

@@ -1,4 +1,14 @@
 //! The log of one shard, as openraft wants it.
+//!
+//! The engine does nothing else in a shard until it is told that entries are on the disk: a leader would sync, and only then
+//! send. So of commands it is told that at once, and the leader's sync runs beside those of its followers (Ongaro,
+//! *Consensus: Bridging Theory and Practice*, 10.2.1). What the engine concludes from it has no effect until it is true:
+//!
+//! - S-1: a follower answers when what it confirms is on its disk.
+//! - S-2: a leader applies a commit, and tells followers of it, when it has the entry on its own disk.
+//! - S-3: votes, memberships and a leader's first entry are synced before the engine goes on, and with them all before.
+//! - S-4: a leader that restarts has to be elected anew. It may have lost entries that others have, and must not write
+//!   different ones under the same term.
 
 #![allow(clippy::result_large_err, reason = "the error is openraft's, and comes once")]
 
@@ -7,7 +17,7 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
 use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{AnyError, LogState, OptionalSend, RaftLogReader, StorageIOError};
+use openraft::{AnyError, EntryPayload, LogState, OptionalSend, RaftLogReader, StorageIOError};
 
 use crate::error::Error;
 use crate::network::raft::progress::Progress;
@@ -80,7 +90,7 @@ impl RaftLogStorage<Types> for ShardLog {
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
         // The engine would have a node lead on that led before, in the same term: as far as its checkpoint, and without the
-        // entry that says what was decided since. So it has to be elected anew.
+        // entry that says what was decided since. So it has to be elected anew (S-4).
         let as_candidate =
             |vote: Vote| Vote { committed: vote.committed && vote.leader_id.node_id != self.node, ..vote };
         Ok(self.wal.vote(self.shard).map(as_candidate))
@@ -92,9 +102,20 @@ impl RaftLogStorage<Types> for ShardLog {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        written(self.wal.space().until_there(|| self.wal.append(self.shard, entries.iter().cloned())).await)?;
+        let (Self { wal, shard, .. }, each) = (&*self, || entries.iter().cloned());
+        written(match entries.iter().all(|entry| matches!(entry.payload, EntryPayload::Normal(_))) {
+            true => wal.space().until_there_in_line(|| wal.submit(*shard, each())).await,
+            false => wal.space().until_there(|| wal.append(*shard, each())).await, // S-3
+        })?;
         callback.log_io_completed(Ok(()));
         Ok(())
+    }
+
+    /// Called before anything is applied (S-2). Nothing is saved: after a restart the leader says how far that was.
+    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
+        let own = committed.filter(|id| id.leader_id.node_id == self.node && !seeded_bug!("cluster_leader_not_synced"));
+        let Some(own) = own else { return Ok(()) };
+        written(self.wal.until_synced(self.shard, own.index).await)
     }
 
     async fn truncate(&mut self, since: LogId) -> Result<(), StorageError> {

@@ -3,7 +3,8 @@
 //! It is a log like those of topics, so that what holds for them holds here: batches with checksums, a torn tail is
 //! cut, who waits for the disk waits together. A record of it is a shard and a [`Note`], in postcard (F-29).
 //!
-//! - W-1: who is told that a note counts is told when it is on the disk.
+//! - W-1: a note counts when it is on the disk. Whoever only [submits](Wal::submit) entries waits for that
+//!   [later](Wal::until_synced).
 //! - W-2: what is known of a shard is what reading the log from its start would give.
 //! - W-3: before the log's start moves, what still counts before it is noted anew, and that is on the disk.
 
@@ -17,9 +18,10 @@ use crate::batch::BatchBuilder;
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
 use crate::log::settings::Settings;
+use crate::log::worker::Worker;
 use crate::log::writer::{Appending, LogWriter};
 use crate::log::{Cursor, Log, LogSpec};
-use crate::network::raft::runtime::{Space, blocking};
+use crate::network::raft::runtime::{Space, blocking, simulated_sync_time};
 use crate::network::raft::{Entry, LogId, ShardId, Vote};
 use crate::record::Record;
 use crate::storage::checkpoint::Owner;
@@ -54,6 +56,8 @@ pub(crate) struct Wal {
     /// Guards the writer and what is known; held while something is appended, not while the disk is waited for.
     state: Mutex<State>,
     space: Space,
+    /// Syncs what was submitted, for all shards at once. `None` on a simulated disk, where there are no threads.
+    syncer: Option<Worker<Offset>>,
 }
 
 #[derive(Debug)]
@@ -120,7 +124,11 @@ impl Wal {
         })?;
         let shards = read(&log)?;
         let state = Mutex::new(State { writer, batch: BatchBuilder::new(), shards });
-        Ok(Self { log, state, space: Space::default() })
+        let synced = Arc::downgrade(&log);
+        // A failure fences the log, which tells whoever waits.
+        let sync = move |end| drop(synced.upgrade().map(|log| log.sync_to(end)));
+        let syncer = home.fs.allows_threads().then(|| Worker::new("headwater-wal", sync));
+        Ok(Self { log, state, space: Space::default(), syncer })
     }
 
     /// For what is to be noted here.
@@ -135,6 +143,40 @@ impl Wal {
     /// cannot be told which entries the log has.
     pub(crate) fn append(&self, shard: ShardId, entries: impl IntoIterator<Item = Entry>) -> Result<()> {
         self.note(shard, entries.into_iter().map(Note::Entry))
+    }
+
+    /// Appends entries of a shard, and has them synced behind.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append).
+    pub(crate) fn submit(&self, shard: ShardId, entries: impl IntoIterator<Item = Entry>) -> Result<()> {
+        let end = self.state.lock().append(entries.into_iter().map(|entry| (shard, Note::Entry(entry))))?;
+        match &self.syncer {
+            Some(syncer) => syncer.submit(end).or_else(|end| self.log.sync_to(end)),
+            None => {
+                let log = Arc::clone(&self.log);
+                tokio::spawn(async move {
+                    simulated_sync_time().await;
+                    log.sync_to(end)
+                });
+                Ok(())
+            }
+        }
+    }
+
+    /// Waits until a shard's entries up to `index` are on the disk, as far as there are any.
+    ///
+    /// # Errors
+    /// [`Error::Fenced`]: they never will be.
+    pub(crate) async fn until_synced(&self, shard: ShardId, index: u64) -> Result<()> {
+        let end = self.state.lock().shards.get(&shard).map_or(0, |shard| shard.end_of(index));
+        let outcome = || if self.log.durable_end() >= end { Some(Ok(())) } else { self.failure().map(Err) };
+        self.log.flush().synced().until(outcome).await
+    }
+
+    /// Why nothing reaches the disk any more, if so.
+    pub(crate) fn failure(&self) -> Option<Error> {
+        self.log.fence().map(|fence| fence.error(self.log.partition()))
     }
 
     /// Notes a vote, durably.
@@ -168,7 +210,7 @@ impl Wal {
 
     fn note(&self, shard: ShardId, notes: impl IntoIterator<Item = Note>) -> Result<()> {
         let end = self.state.lock().append(notes.into_iter().map(|note| (shard, note)))?;
-        if seeded_bug!("cluster_log_not_synced") { Ok(()) } else { self.log.sync_to(end) } // W-1
+        self.log.sync_to(end) // W-1
     }
 
     /// What was last voted in a shard.
@@ -349,6 +391,12 @@ impl Shard {
                 }
             }
         }
+    }
+
+    /// The place in the node's log behind its entries up to `index`.
+    fn end_of(&self, index: u64) -> Offset {
+        let count = self.entries.partition_point(|kept| kept.id.index <= index);
+        count.checked_sub(1).map_or(0, |last| self.entries[last].at + 1)
     }
 
     /// Lets go of the entries from `index` on.
