@@ -363,12 +363,7 @@ impl GroupHandle {
             let topic = self.topic(&TopicName::new_for_users(name.as_ref())?)?;
             for partition in 0..topic.config().partitions {
                 let log = topic.partition(partition)?.log();
-                let offset = match to {
-                    Start::Earliest => log.start(),
-                    Start::Latest => log.visible_end(Visibility::Committed),
-                    Start::Offset(offset) => offset,
-                    Start::Timestamp(time) => log.offset_for_time(time, Visibility::Committed)?,
-                };
+                let offset = log.offset_of(to, Visibility::Committed)?;
                 targets.push(Target::new(&topic, partition, offset)?);
             }
         }
@@ -465,7 +460,7 @@ impl Target {
     fn new(topic: &Topic, partition: PartitionId, offset: Offset) -> Result<Self> {
         let open = topic.partition(partition)?;
         let (name, log) = (open.name().clone(), Arc::clone(open.log()));
-        let (first, end) = (log.start(), log.visible_end(Visibility::Committed));
+        let (first, end) = (log.start(), log.offset_of(Start::Latest, Visibility::Committed)?);
         if !(first..=end.max(first)).contains(&offset) {
             return Err(Error::OffsetOutOfRange { partition: name, offset, first, end });
         }

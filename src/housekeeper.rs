@@ -288,17 +288,23 @@ impl Housekeeper {
         if !self.is_work(&config) || log.fence().is_some() {
             return Ok(());
         }
+        let passed = passed.get(&log.place()).copied().filter(|_| partition.is_coordinated_here());
+        if log.remote().is_some() {
+            // Those who have its segments see to the other limits.
+            let consumed = passed.filter(|passed| config.retention.until_consumed && *passed > log.start());
+            return consumed.filter(|_| lets_go(&config)).map_or(Ok(()), |end| partition.trim_to(end).map(drop));
+        }
         // First, so that what is sealed now can go now. On a full disk it fails, and what was sealed before is to go all the
         // more.
         let age = config.retention.age.filter(|_| lets_go(&config));
         let expired = age.and_then(|age| log.end_if_expired(now, age));
         let rolled = partition.roll_if_old(now, expired);
         kept.segments_rolled += u64::from(matches!(rolled, Ok(true)));
-        if lets_go(&config) && partition.decides_on_retention() {
-            let passed = passed.get(&log.place()).copied();
-            if let Some(end) = log.end_of_old(&Rule { retention: config.retention, now, passed }) {
-                kept.count(partition.trim_to(end)?);
-            }
+        if lets_go(&config)
+            && partition.decides_on_retention()
+            && let Some(end) = log.end_of_old(&Rule { retention: config.retention, now, passed })
+        {
+            kept.count(partition.trim_to(end)?);
         }
         rolled.map(drop)
     }
@@ -354,7 +360,7 @@ impl Housekeeper {
                 break;
             }
             let config = partition.log().settings().config();
-            if !config.cleanup_policy.compacts() {
+            if !config.cleanup_policy.compacts() || partition.log().remote().is_some() {
                 continue;
             }
             match partition.log().compact(&Compaction::of(&config, self.compaction_memory), now) {

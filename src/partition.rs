@@ -16,6 +16,7 @@ use crate::batch::filler;
 use crate::batch::{BatchError, BatchView, has_producer};
 use crate::config::{Acks, Visibility};
 use crate::error::{Damage, Error, Result};
+use crate::log::remote::Remote;
 use crate::log::segments::Freed;
 use crate::log::worker::Worker;
 use crate::log::writer::{Appending, LogWriter};
@@ -24,7 +25,7 @@ use crate::metrics::{Counter, PartitionMetrics};
 use crate::producer_state::ids::Identity;
 use crate::producer_state::snapshot::{Loaded, Snapshots};
 use crate::producer_state::state::{Claim, ProducerStates, Standing, Verdict};
-use crate::replication::{ReplicaPoint, Replicated, Replication};
+use crate::replication::{Replica, ReplicaPoint, Replicated, Replication};
 use crate::ring::{self, Combiner, Notify, Waiting};
 use crate::submission::{Completion, Submission};
 use crate::sync::plain::Mutex;
@@ -40,6 +41,7 @@ const BEHIND_MAX: Duration = Duration::from_secs(30);
 
 /// A partition that is open.
 pub(crate) struct Partition {
+    /// What was read when it was opened; that may have [successors](Log::current) by now.
     log: Arc<Log>,
     pen: Combiner<Appender>,
     shared: Arc<Shared>,
@@ -72,7 +74,7 @@ pub(crate) fn lingerer() -> Lingerer {
 /// What the appender and everybody else share.
 #[derive(Debug)]
 struct Shared {
-    appended: Notify,
+    appended: Arc<Notify>,
     buffers: crossbeam::queue::ArrayQueue<Vec<u8>>,
     /// Batches whose outcome is known and whose tickets were not told yet.
     untold: crossbeam::queue::SegQueue<Arc<Completion>>,
@@ -352,11 +354,11 @@ impl Partition {
         let (fs, dir, owner) = (Arc::clone(&spec.fs), spec.dir.clone(), spec.owner);
         let place = (owner.topic, owner.partition);
         let replica = replication.as_ref().map(|by| by.replica(&spec.partition, place));
-        let shard = replica.as_ref().map_or(0, |replica| replica.shard);
-        let replicated = replication.map(|by| Replicated { by, shard, place });
+        let replicated = replication.zip(replica.clone());
+        let replicated = replicated.map(|(by, Replica { shard, others, .. })| Replicated { by, shard, place, others });
         let clock = replica.as_ref().map_or(clock, |replica| replica.clock.clone());
-        let remote = replica.as_ref().and_then(|replica| replica.remote.clone());
-        let spec = LogSpec { is_new: spec.is_new || remote.is_some(), remote, ..spec };
+        let is_visitor = replicated.as_ref().is_some_and(|replicated| replicated.by.is_visitor());
+        let spec = LogSpec { is_new: spec.is_new || is_visitor, ..spec };
         let (log, writer) = match Log::open(spec.clone()) {
             // The others have it, and give it back.
             Err(Error::Damaged(_)) if replicated.is_some() => {
@@ -369,7 +371,7 @@ impl Partition {
         let snapshots = Arc::new(snapshots);
         let producers = Producers::open(&log, Arc::clone(&snapshots), loaded, clock)?;
         let shared = Arc::new(Shared {
-            appended: Notify::new(),
+            appended: Arc::new(if replicated.is_some() { Notify::awaited() } else { Notify::new() }),
             buffers: crossbeam::queue::ArrayQueue::new(BUFFERS_KEPT),
             untold: crossbeam::queue::SegQueue::new(),
             batches: Counter::new(),
@@ -382,22 +384,64 @@ impl Partition {
         let (log_too, shared_too) = (Arc::clone(&log), Arc::clone(&shared));
         let appender = Appender { log: log_too, writer, shared: shared_too, producers, is_closed: false, again: None };
         let pen = Combiner::new(QUEUE_CAPACITY, appender);
+        let log = match replica.as_ref().filter(|replica| replica.is_remote) {
+            Some(replica) => {
+                log.remote_twin(Remote::new(Arc::clone(&replica.others) as _, Arc::clone(&shared.appended)))?
+            }
+            None => log,
+        };
         let this = Arc::new(Self { log, pen, shared, snapshots, replicated, holders: Mutex::new(Vec::new()) });
         // Two steps: the method needs the type that it is called on.
         let weak: Weak<Self> = Arc::downgrade(&this);
-        this.log.summarize(weak);
+        this.local_log().summarize(weak);
         replica.map_or(Ok(()), |replica| this.go_back(&replica.point))?;
         Ok(this)
     }
 
     /// The partition's name.
     pub(crate) fn name(&self) -> &TopicPartition {
-        self.log.partition()
+        self.log().partition()
     }
 
     /// The log, for reading and for waiting.
     pub(crate) fn log(&self) -> &Arc<Log> {
-        &self.log
+        self.log.current()
+    }
+
+    /// The log in this host's directory. It is not the one that is [read](Self::log) while other hosts have to be asked.
+    pub(crate) fn local_log(&self) -> Arc<Log> {
+        self.with_pen(|appender| Arc::clone(&appender.log))
+    }
+
+    /// Has it read from other hosts from now on, and empties the local log.
+    ///
+    /// # Errors
+    /// As [`Log::discard`].
+    #[cfg(feature = "network")]
+    pub(crate) fn discard(self: &Arc<Self>) -> Result<()> {
+        let others = &self.replicated.as_ref().expect("only replicas are discarded").others;
+        self.with_pen(|appender| {
+            let read = self.log();
+            if read.remote().is_none() {
+                read.give_way_to(
+                    read.remote_twin(Remote::new(Arc::clone(others) as _, Arc::clone(&self.shared.appended)))?,
+                );
+            }
+            let was_read = !Arc::ptr_eq(&appender.log, appender.log.current());
+            if !appender.is_closed && (was_read || appender.log.end() > 0) {
+                (appender.log, appender.writer) = appender.log.discard()?;
+                appender.log.summarize(Arc::<Self>::downgrade(self));
+            }
+            Ok(())
+        })
+    }
+
+    /// Has the local log read from now on: it has caught up.
+    #[cfg(feature = "network")]
+    pub(crate) fn read_locally(&self) {
+        if self.log().remote().is_some() {
+            self.with_pen(|appender| self.log().give_way_to(Arc::clone(&appender.log)));
+        }
     }
 
     /// Whether other hosts have it too. Then an append waits for them, and a task should [submit](Self::submit).
@@ -414,7 +458,7 @@ impl Partition {
     /// Somebody is about to send here: has the log marked as open now, which waits for the disk once a session, so that
     /// no drop has to. A failure is met again, and told, by the first append.
     pub(crate) fn expect_appends(&self) {
-        let _ = self.log.flush().mark_open(&self.log);
+        let _ = self.log().flush().mark_open(self.log());
     }
 
     /// Appends a batch behind everything that was submitted before, and returns its first offset.
@@ -449,11 +493,13 @@ impl Partition {
     /// # Errors
     /// [`Error::Timeout`].
     pub(crate) fn when_here(&self, base: Offset, count: u32) -> Result<Offset> {
-        if let Some(remote) = self.log.remote() {
-            remote.note(0..base + u64::from(count));
-        }
-        let is_here = || (self.log.end() >= base + u64::from(count)).then_some(());
-        let here = self.shared.appended.wait(Deadline::after(BEHIND_MAX), is_here);
+        let end = base + u64::from(count);
+        let is_here = || {
+            let log = self.log();
+            log.remote().inspect(|remote| remote.note(0..end));
+            (log.end() >= end).then_some(())
+        };
+        let here = self.shared.appended.wait_asleep(Deadline::after(BEHIND_MAX), is_here);
         let way_out = "what was appended is safe; `cluster().status()` says how far behind this node is";
         let late = || Error::Timeout { what: "catching up with the cluster", after: BEHIND_MAX, way_out };
         here.map(|()| base).ok_or_else(late)
@@ -488,6 +534,8 @@ impl Partition {
                 return Ok(());
             }
             appender.again.get_or_insert(here);
+            // Batches begin at the same offsets everywhere, but for the fillers below.
+            let offsets = if offsets.start < here { offsets.end..offsets.end } else { offsets };
             // Compaction or retention has left nothing there.
             while appender.log.end() < offsets.start {
                 let count = (offsets.start - appender.log.end()).min(FILLED_AT_ONCE) as u32;
@@ -507,7 +555,7 @@ impl Partition {
         self.with_pen(|appender| {
             let (end, states) = (appender.end(), &appender.producers.states);
             let producers = if states.is_empty() { Vec::new() } else { self.snapshots.print(states, end) };
-            ReplicaPoint { start: self.log.start(), end, producers }
+            ReplicaPoint { start: appender.log.start(), end, producers }
         })
     }
 
@@ -517,13 +565,13 @@ impl Partition {
     /// # Errors
     /// [`Error::Damaged`] if what was known of producers cannot be read.
     pub(crate) fn go_back(&self, point: &ReplicaPoint) -> Result<()> {
-        let end = self.log.end();
+        let log = self.local_log();
         let states = match point.producers.is_empty() {
             true => ProducerStates::default(),
             false => match self.snapshots.parse(&point.producers, point.end) {
                 Some(states) => states,
                 None => {
-                    let (partition, path, to) = (self.name().clone(), self.log.dir().to_path_buf(), point.end);
+                    let (partition, path, to) = (self.name().clone(), log.dir().to_path_buf(), point.end);
                     let reason = "what was noted of its producers is not readable";
                     return Err(Error::Damaged(Arc::new(Damage {
                         partition,
@@ -537,12 +585,12 @@ impl Partition {
             },
         };
         self.with_pen(|appender| {
-            appender.again = Some(point.end).filter(|from| *from < end);
+            appender.again = Some(point.end).filter(|from| *from < log.end());
             appender.producers.is_used = !states.is_empty();
             appender.producers.states = states;
         });
         // What all have let go of does not come back here.
-        self.log.delete_before(point.start.min(end)).map(drop)
+        log.delete_before(point.start.min(log.end())).map(drop)
     }
 
     /// Has only this epoch of a producer taken from now on.
@@ -581,16 +629,22 @@ impl Partition {
     /// # Errors
     /// As [`Log::trim_to`], or that no majority has decided in time.
     pub(crate) fn trim_to(&self, offset: Offset) -> Result<Freed> {
-        let Some(replicated) = &self.replicated else { return self.log.trim_to(offset) };
-        let before = self.log.deleted();
+        let Some(replicated) = &self.replicated else { return self.log().trim_to(offset) };
+        let log = self.log();
+        let before = log.deleted();
         replicated.trim(offset)?;
-        let after = self.log.deleted();
+        let after = log.deleted();
         Ok(Freed { segments: after.0 - before.0, bytes: after.1 - before.1 })
     }
 
-    /// Whether this host decides what the partition lets go of. Where others have it too, the one that coordinates does:
-    /// it alone knows how far groups have come.
+    /// Whether this host decides what the partition lets go of: it leads there, or knows how far groups have come.
     pub(crate) fn decides_on_retention(&self) -> bool {
+        self.is_coordinated_here()
+            || self.replicated.as_ref().is_some_and(|replicated| replicated.by.leads(replicated.shard))
+    }
+
+    /// Whether this host coordinates the groups that read it.
+    pub(crate) fn is_coordinated_here(&self) -> bool {
         self.replicated.as_ref().is_none_or(|replicated| replicated.by.term().is_some())
     }
 
@@ -599,19 +653,28 @@ impl Partition {
     /// # Errors
     /// As [`Log::delete_before`], or that no majority has decided in time.
     pub(crate) fn delete_before(&self, offset: Offset) -> Result<Offset> {
-        let Some(replicated) = &self.replicated else { return self.log.delete_before(offset) };
-        self.log.check_end(offset)?;
+        let Some(replicated) = &self.replicated else { return self.log().delete_before(offset) };
+        self.log().check_end(offset)?;
         replicated.trim(offset)?;
-        Ok(self.log.offsets()?.start)
+        Ok(self.log().offsets()?.start)
     }
 
     /// How a named producer stands here.
     ///
     /// # Errors
-    /// [`Error::ProducerFenced`].
+    /// [`Error::ProducerFenced`]; [`Error::Timeout`] where other hosts have to be asked.
     pub(crate) fn standing(&self, producer: &Identity) -> Result<Standing> {
-        let standing = self.with_pen(|appender| appender.producers.states.standing(&producer.ids, producer.epoch));
+        self.when_here(self.log().known_end(), 0)?;
+        let standing = match self.replicated.as_ref().filter(|_| self.log().remote().is_some()) {
+            Some(replicated) => replicated.others.standing(&producer.ids, producer.epoch)?,
+            None => self.local_standing(&producer.ids, producer.epoch),
+        };
         standing.map_err(|current| Error::ProducerFenced { producer_id: producer.id(), epoch: producer.epoch, current })
+    }
+
+    /// The same by what this host has appended; or the later epoch that has fenced it.
+    pub(crate) fn local_standing(&self, ids: &[i64], epoch: i16) -> Result<Standing, i16> {
+        self.with_pen(|appender| appender.producers.states.standing(ids, epoch))
     }
 
     /// Has a batch appended by this thread or by the one that is at it. Its completion says what became of it.
@@ -622,7 +685,7 @@ impl Partition {
             None => self.pen.submit(submission),
             Some(replicated) => {
                 if seeded_bug!("cluster_ack_before_apply") {
-                    let end = self.log.end();
+                    let end = self.log().end();
                     let told = std::mem::replace(&mut submission.completion, Arc::new(Completion::new()));
                     told.complete(Ok(end..end + u64::from(submission.count)));
                     told.done().notify_all();
@@ -645,7 +708,7 @@ impl Partition {
     /// once it is appended.
     pub(crate) fn hurry_disk(&self) {
         if self.replicated.is_none() {
-            self.log.request_flush();
+            self.log().request_flush();
         }
     }
 
@@ -662,7 +725,7 @@ impl Partition {
     pub(crate) fn tell(&self) {
         self.shared.appended.notify_all();
         if self.snapshots.is_due() {
-            self.snapshots.write_due(self.log.flush().durable());
+            self.snapshots.write_due(self.log().flush().durable());
         }
         while let Some(completion) = self.shared.untold.pop() {
             completion.done().notify_all();
@@ -681,16 +744,15 @@ impl Partition {
     pub(crate) fn wait_for(&self, acks: Acks, end: Offset) -> Result<()> {
         match acks {
             Acks::Appended => Ok(()),
-            Acks::Synced => self.log.sync_to(end),
+            Acks::Synced => self.log().sync_to(end),
         }
     }
 
     /// News for those who see this much of the log.
     pub(crate) fn news(&self, visibility: Visibility) -> &Notify {
         match visibility {
-            _ if let Some(remote) = self.log.remote() => remote.news(),
             Visibility::Committed => &self.shared.appended,
-            Visibility::Durable if self.replicated.is_none() => self.log.flush().synced(),
+            Visibility::Durable if self.replicated.is_none() => self.log().flush().synced(),
             Visibility::Durable => &self.shared.appended,
         }
     }
@@ -726,7 +788,8 @@ impl Partition {
     /// [`Error::Fenced`], [`Error::Io`].
     pub(crate) fn close(&self) -> Result<()> {
         self.stop();
-        if self.log.remote().is_none() && self.log.sync_here(self.log.end()).is_ok() {
+        let log = self.local_log();
+        if log.sync_here(log.end()).is_ok() {
             let (end, snapshot) = self.with_pen(|appender| {
                 let end = appender.log.end();
                 (end, self.snapshots.print(&appender.producers.states, end))
@@ -735,10 +798,10 @@ impl Partition {
             let _ = self.snapshots.write_now(end, &snapshot);
         }
         self.snapshots.abandon();
-        let closed = self.log.close();
+        let closed = log.close();
         // Whoever waits for news is to find out that there will be none.
         self.news(Visibility::Committed).notify_all();
-        self.log.flush().synced().notify_all();
+        self.log().flush().synced().notify_all();
         closed
     }
 
@@ -747,7 +810,7 @@ impl Partition {
     pub(crate) fn abandon(&self) {
         self.stop();
         self.snapshots.abandon();
-        self.log.abandon();
+        self.local_log().abandon();
     }
 
     /// Begins a new segment if the last one is too old, or if all in it is and the log still ends at `expired`; the old
@@ -756,13 +819,14 @@ impl Partition {
     /// # Errors
     /// As [`LogWriter::append`].
     pub(crate) fn roll_if_old(&self, now: Timestamp, expired: Option<Offset>) -> Result<bool> {
+        let log = self.local_log();
         let rolled = self.with_pen(|appender| match appender.is_closed {
             true => Ok(false),
             false => appender.writer.roll_if_old(now, expired),
         });
         let has_rolled = rolled?;
         if has_rolled {
-            self.log.flush().sync_sealed(&self.log)?;
+            log.flush().sync_sealed(&log)?;
         }
         Ok(has_rolled)
     }
@@ -771,7 +835,10 @@ impl Partition {
     /// waits is told.
     pub(crate) fn end_deleted(&self) {
         self.snapshots.abandon();
-        self.log.end_deleted();
+        self.log().end_deleted();
+        if self.log().remote().is_some() {
+            self.local_log().end_deleted();
+        }
         self.gather();
         self.tell();
         self.news(Visibility::Committed).notify_all();
@@ -784,23 +851,23 @@ impl Partition {
     }
 
     pub(crate) fn metrics(&self) -> PartitionMetrics {
-        let (segments, bytes_on_disk) = self.log.size();
-        let (segments_deleted, bytes_deleted) = self.log.deleted();
+        let (segments, bytes_on_disk) = self.log().size();
+        let (segments_deleted, bytes_deleted) = self.log().deleted();
         PartitionMetrics {
             segments,
             bytes_on_disk,
             segments_deleted,
             bytes_deleted,
-            oldest_ahead_ms: self.log.ahead_ms(),
+            oldest_ahead_ms: self.log().ahead_ms(),
             batches_appended: self.shared.batches.value(),
             records_appended: self.shared.records.value(),
             bytes_appended: self.shared.bytes.value(),
             bytes_read: self.shared.bytes_read.value(),
             appends_refused: self.shared.refused.value(),
             offsets_skipped: self.shared.skipped.value(),
-            log_start: self.log.start(),
-            log_end: self.log.end(),
-            durable_end: self.log.durable_end(),
+            log_start: self.log().start(),
+            log_end: self.log().end(),
+            durable_end: self.log().durable_end(),
         }
     }
 }
@@ -815,14 +882,14 @@ impl Summary for Partition {
             let end = appender.log.end();
             (end, self.snapshots.print(&appender.producers.states, end))
         });
-        self.log.sync_here(offset)?;
+        self.local_log().sync_here(offset)?;
         self.snapshots.write_now(offset, &snapshot)
     }
 }
 
 impl fmt::Debug for Partition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Partition").field("name", self.name()).field("end", &self.log.end()).finish_non_exhaustive()
+        f.debug_struct("Partition").field("name", self.name()).field("end", &self.log().end()).finish_non_exhaustive()
     }
 }
 

@@ -221,7 +221,7 @@ impl Registry {
             Change::Delete { name, .. } => Err(Error::UnknownTopic { topic: name.to_string() }),
             Change::Alter { name, .. } => Err(Error::TopicDeleted { topic: name.to_string() }),
             Change::Trim { place, before } => {
-                let log = Arc::clone(self.partition(*place)?.log());
+                let log = self.partition(*place)?.local_log();
                 log.delete_before((*before).min(log.end())).map(|_| true)
             }
             Change::RaiseEpoch { place, producer_id, epoch } => {

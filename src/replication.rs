@@ -10,8 +10,9 @@ use std::sync::Arc;
 
 use crate::config::TopicConfig;
 use crate::error::Result;
-use crate::log::remote::Remote;
+use crate::log::remote::Source;
 use crate::log::writer::Appending;
+use crate::producer_state::state::Standing;
 use crate::submission::{Completion, Submission};
 use crate::time::{Clock, Deadline};
 use crate::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
@@ -43,6 +44,11 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
     /// producers. `None` while another does, or nobody.
     fn term(&self) -> Option<u64>;
 
+    /// Whether this host leads a shard, as far as it knows.
+    fn leads(&self, _shard: u32) -> bool {
+        false
+    }
+
     /// Whether most hosts are in touch with this one: else nothing is decided that somebody asks for here.
     fn has_majority(&self) -> bool {
         true
@@ -64,6 +70,7 @@ pub(crate) struct Replicated {
     /// Those who decide together on some of all partitions. The first decides on topics besides.
     pub(crate) shard: u32,
     pub(crate) place: Place,
+    pub(crate) others: Arc<dyn OtherReplicas>,
 }
 
 impl Replicated {
@@ -76,7 +83,7 @@ impl Replicated {
         let completion = Arc::new(Completion::new());
         let theirs = Arc::clone(&completion);
         self.submit(expected, Submission { bytes: bytes.to_vec(), count, max_timestamp, completion: theirs });
-        let end = completion.done().wait(Deadline::never(), || completion.end());
+        let end = completion.done().wait_asleep(Deadline::never(), || completion.end());
         Ok(end.expect("there is no deadline")? - u64::from(count))
     }
 
@@ -163,8 +170,18 @@ pub(crate) struct Replica {
     pub(crate) clock: Clock,
     /// Where it stood when that was last noted; what was decided since comes again.
     pub(crate) point: ReplicaPoint,
-    /// The records, if only other hosts have them.
-    pub(crate) remote: Option<Arc<Remote>>,
+    pub(crate) others: Arc<dyn OtherReplicas>,
+    /// It is read from the others.
+    pub(crate) is_remote: bool,
+}
+
+/// The hosts that have a partition, for one that may not.
+pub(crate) trait OtherReplicas: Source {
+    /// How the producer with these ids stands there, or the later epoch that has fenced it.
+    ///
+    /// # Errors
+    /// [`Error::Timeout`](crate::error::Error::Timeout).
+    fn standing(&self, ids: &[i64], epoch: i16) -> Result<Result<Standing, i16>>;
 }
 
 /// How far a partition was when everything up to some decision was done, and what was known of its producers.

@@ -30,7 +30,7 @@ pub(crate) type Outcome = std::result::Result<Range<Offset>, (Error, Vec<u8>)>;
 
 impl Completion {
     pub(crate) fn new() -> Self {
-        Self { outcome: OnceLock::new(), done: Notify::new() }
+        Self { outcome: OnceLock::new(), done: Notify::awaited() }
     }
 
     /// News when the outcome is known.

@@ -105,7 +105,10 @@ pub(crate) struct Barrier {
 }
 
 impl Barrier {
-    /// The process's barrier; all of them are alike.
+    /// Both halves are SeqCst fences.
+    pub(crate) const SYMMETRIC: Self = Self { is_asymmetric: false };
+
+    /// With a half that is as light as the process can have it.
     pub(crate) fn new() -> Self {
         Self { is_asymmetric: asymmetric::is_ready() }
     }

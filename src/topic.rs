@@ -537,7 +537,7 @@ fn open_partitions(
             dir,
         };
         let partition = Partition::open(spec, home.clock.clone(), replication.cloned())?;
-        if partition.log().remote().is_none() {
+        if !replication.is_some_and(|others| others.is_visitor()) {
             home.housekeeper.look_after(&partition);
         }
         opened.partitions.push(partition);

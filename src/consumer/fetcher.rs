@@ -161,6 +161,13 @@ impl Fetcher {
         Ok(())
     }
 
+    /// The same for a position that a group has come to, perhaps on a host that is further than this one.
+    pub(crate) fn resume(&mut self, topic: &Topic, partition: PartitionId, position: Offset) -> Result<()> {
+        self.assign(topic, partition, position)?;
+        self.assigned.last_mut().expect("it was just assigned").cursor.resume();
+        Ok(())
+    }
+
     /// Reads partitions no more; says how far each of them was lent. Nothing may be on loan: see
     /// [`take_back`](Self::take_back).
     pub(crate) fn unassign(&mut self, is_theirs: impl Fn(TopicId, PartitionId) -> bool) -> Vec<Done> {

@@ -433,7 +433,10 @@ impl Consumer {
             },
         };
         let named = (partition.name().clone(), position);
-        self.fetcher.assign(topic, place.1, position)?;
+        match self.joined.is_some() && self.start != Start::Offset(position) {
+            true => self.fetcher.resume(topic, place.1, position)?,
+            false => self.fetcher.assign(topic, place.1, position)?,
+        }
         Ok(named)
     }
 

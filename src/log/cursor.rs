@@ -18,6 +18,8 @@ use crate::types::Offset;
 pub(crate) struct Cursor {
     log: Arc<Log>,
     next: Offset,
+    /// Other hosts have the log up to here: below it a replica that is behind is waited for.
+    awaited: Offset,
     /// The segment of `next` and where to go on in it; `None` after a seek.
     place: Option<(Arc<Segment>, u64)>,
     /// Of a log that only other hosts have; `None` until the first read, and after a seek.
@@ -150,7 +152,7 @@ impl AsRef<[u8]> for Committed {
 impl Cursor {
     /// A cursor before the record at `offset`.
     pub(crate) fn new(log: Arc<Log>, offset: Offset) -> Self {
-        Self { log, next: offset, place: None, reader: None, skipped: Vec::new() }
+        Self { log, next: offset, awaited: 0, place: None, reader: None, skipped: Vec::new() }
     }
 
     /// A cursor before the frame at `position`, one that the segment's index named.
@@ -161,7 +163,14 @@ impl Cursor {
         };
         // The log may begin within the segment.
         let next = next.max(log.start());
-        Self { log, next, place: Some((Arc::clone(segment), position)), reader: None, skipped: Vec::new() }
+        Self { log, next, awaited: 0, place: Some((Arc::clone(segment), position)), reader: None, skipped: Vec::new() }
+    }
+
+    /// Says that somebody has read up to the position before. If that was on another host, this one may not be as far yet.
+    pub(crate) fn resume(&mut self) {
+        if self.log.is_replica() {
+            self.awaited = self.next;
+        }
     }
 
     /// Goes to another offset. Whether it is in the log shows at the next read.
@@ -178,7 +187,7 @@ impl Cursor {
 
     /// Of a log that only other hosts have: whether a read would find something, or has to be made for anything to come.
     pub(crate) fn has_received(&self) -> bool {
-        self.reader.as_ref().is_none_or(Reader::has_news)
+        self.log.successor.get().is_some() || self.reader.as_ref().is_none_or(Reader::has_news)
     }
 
     /// Damage that was passed over since the last call.
@@ -195,11 +204,23 @@ impl Cursor {
     /// where the damage begins, unless the broker was told to pass over it; [`Error::Io`]. Of a log that only other hosts
     /// have, [`Error::Timeout`] if none of them answers.
     pub(crate) fn next(&mut self, visible: Offset) -> Result<Option<Fetched>> {
+        if self.log.successor.get().is_none() {
+            match self.read(visible) {
+                // Its files went meanwhile.
+                Err(_) if self.log.successor.get().is_some() => {}
+                read => return read,
+            }
+        }
+        (self.log, self.place, self.reader) = (Arc::clone(self.log.current()), None, None);
+        self.next(visible.min(self.log.end()))
+    }
+
+    fn read(&mut self, visible: Offset) -> Result<Option<Fetched>> {
         if let Some(remote) = self.log.remote() {
             return receive(remote, &mut self.reader, &mut self.next);
         }
         loop {
-            if self.next < self.log.start() || self.next > self.log.end() {
+            if self.next < self.log.start() || self.next > self.log.known_end().max(self.awaited) {
                 return Err(self.out_of_range());
             }
             // Beyond what is visible, but in the log: a failed sync has hidden what may not be on the disk.

@@ -115,7 +115,7 @@ impl Flush {
             fence: OnceLock::new(),
             state: Mutex::new(State::default()),
             led: Condvar::new(),
-            synced: Notify::new(),
+            synced: Notify::awaited(),
             journal: Mutex::new(Journal {
                 checkpoint,
                 log_start: 0,
@@ -453,6 +453,16 @@ impl Flush {
         drop(self.state.lock());
         self.led.notify_all();
         self.synced.notify_all();
+    }
+
+    /// Lets go of the segments of a log that has ended, once a sync that is under way is done with them.
+    #[cfg(feature = "network")]
+    pub(crate) fn release_segments(&self) {
+        let mut state = self.state.lock();
+        while state.is_led {
+            self.led.wait(&mut state);
+        }
+        state.unsynced.clear();
     }
 
     /// A write or sync failed: nothing is taken from now on, and everybody who waits is told.

@@ -18,6 +18,7 @@ pub(crate) mod remote;
 pub(crate) mod cursor;
 pub(crate) mod retention;
 pub(crate) mod compaction;
+pub(crate) mod succession;
 
 use std::fmt;
 use std::ops::Range;
@@ -108,6 +109,10 @@ pub(crate) struct Log {
     report: RecoveryReport,
     /// Asked before records go.
     summary: OnceLock<Weak<dyn Summary>>,
+    /// What is read in its place, since the partition has left this host or has come to it.
+    successor: OnceLock<Arc<Log>>,
+    /// What was read before the partition came to this host.
+    predecessor: OnceLock<Arc<Remote>>,
 }
 
 /// Somebody who keeps a summary of the log, and rebuilds it from the log.
@@ -154,6 +159,8 @@ impl Log {
             compactor: Compactor::default(),
             report: recovered.report,
             summary: OnceLock::new(),
+            successor: OnceLock::new(),
+            predecessor: OnceLock::new(),
             spec,
         });
         log.take_up_unsynced(recovered.durable.segment, tail.as_ref())?;
@@ -294,7 +301,7 @@ impl Log {
     pub(crate) fn offsets(&self) -> Result<Range<Offset>> {
         self.remote().map_or(Ok(0), |remote| remote.offset_of(Start::Latest))?;
         let start = self.start();
-        Ok(start..self.end().max(start))
+        Ok(start..self.known_end().max(start))
     }
 
     /// An offset that the log has, its end included.
@@ -519,10 +526,7 @@ impl Log {
 
     /// Closes in order: everything synced, and the control file says so. The writer takes nothing more by now.
     pub(crate) fn close(&self) -> Result<()> {
-        let closed = match self.remote() {
-            Some(_) => Ok(()),
-            None => self.sync_here(self.end()).and_then(|()| self.flush.mark_clean(self)),
-        };
+        let closed = self.sync_here(self.end()).and_then(|()| self.flush.mark_clean(self));
         self.abandon();
         closed
     }

@@ -19,6 +19,9 @@ use crate::types::{Offset, Timestamp};
 
 /// Those who have the log.
 pub(crate) trait Source: Send + Sync + fmt::Debug {
+    /// So many bytes may lie ready for a reader before it is sent more.
+    fn read_ahead(&self) -> usize;
+
     /// Has what comes next fetched for a reader, until that has left. It does not wait.
     fn feed(&self, feed: Arc<Feed>);
 
@@ -47,18 +50,18 @@ pub(crate) struct Told<T> {
 #[derive(Debug)]
 pub(crate) struct Remote {
     source: Arc<dyn Source>,
-    /// So many bytes may lie ready for a reader before it is sent more.
+    /// As the source says.
     ahead: usize,
     /// Both as last heard; they never go back.
     start: AtomicU64,
     end: AtomicU64,
     /// For readers, when something has come.
-    news: Notify,
+    news: Arc<Notify>,
 }
 
 impl Remote {
-    pub(crate) fn new(source: Arc<dyn Source>, ahead: usize) -> Self {
-        Self { source, ahead, start: AtomicU64::new(0), end: AtomicU64::new(0), news: Notify::new() }
+    pub(crate) fn new(source: Arc<dyn Source>, news: Arc<Notify>) -> Self {
+        Self { ahead: source.read_ahead(), source, start: AtomicU64::new(0), end: AtomicU64::new(0), news }
     }
 
     /// Where the log began when somebody last said so.
@@ -79,11 +82,6 @@ impl Remote {
         self.start.fetch_max(log.start, Ordering::Relaxed);
         // Relaxed: as above.
         self.end.fetch_max(log.end, Ordering::Relaxed);
-    }
-
-    /// News for readers.
-    pub(crate) fn news(&self) -> &Notify {
-        &self.news
     }
 
     /// As [`Source::offset_of`].
@@ -260,6 +258,10 @@ mod tests {
     struct Idle(Mutex<Option<Arc<Feed>>>);
 
     impl Source for Idle {
+        fn read_ahead(&self) -> usize {
+            300
+        }
+
         fn feed(&self, feed: Arc<Feed>) {
             *self.0.lock() = Some(feed);
         }
@@ -291,7 +293,7 @@ mod tests {
     #[test]
     fn whoever_does_not_read_is_sent_nothing_more_and_whoever_does_is() {
         let source = Arc::new(Idle::default());
-        let remote = Arc::new(Remote::new(Arc::clone(&source) as _, 300));
+        let remote = Arc::new(Remote::new(Arc::clone(&source) as _, Arc::new(Notify::new())));
         let reader = remote.read_from(5);
         let feed = source.0.lock().take().expect("it is fed");
         assert_eq!(now(feed.until_room()), Some(Some(5)));

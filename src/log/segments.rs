@@ -384,6 +384,12 @@ impl Segments {
         self.spares.lock().is_abandoned = true;
     }
 
+    /// Lets go of those that are ready.
+    #[cfg(feature = "network")]
+    pub(crate) fn release_spares(&self) {
+        self.spares.lock().ready.clear();
+    }
+
     /// Says what the next segments are for.
     pub(crate) fn is_streaming(&self, is_streaming: bool) {
         self.spares.lock().is_streaming = is_streaming;

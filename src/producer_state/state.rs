@@ -70,6 +70,7 @@ pub(crate) enum Refusal {
 
 /// How a producer stands in a partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct Standing {
     /// The sequence of its next batch.
     pub(crate) next: i32,

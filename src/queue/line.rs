@@ -197,10 +197,12 @@ impl Line {
 
     /// Whether a [`take`](Self::take) or a burial would find something to do now.
     pub(crate) fn has_work(&self) -> bool {
+        let is_waiting = self.partition.log().remote().is_some() && self.reader.lock().is_waiting();
         let jobs = self.jobs.lock();
         let is_due = jobs.state.next_tick().is_some_and(|due| due <= self.clock.uptime());
         let is_gone = self.topic.check_open().is_err();
-        is_gone || is_due || jobs.state.has_work() || (jobs.state.len() < self.window && self.unread(&jobs) > 0)
+        let can_read = !is_waiting && jobs.state.len() < self.window && self.unread(&jobs) > 0;
+        is_gone || is_due || jobs.state.has_work() || can_read
     }
 
     /// When something is to be done without anybody's doing, by the clock's uptime.

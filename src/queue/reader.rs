@@ -94,13 +94,19 @@ pub(crate) struct Read {
 
 impl Reader {
     pub(crate) fn new(partition: Arc<Partition>, position: Offset) -> Self {
-        let cursor = Cursor::new(Arc::clone(partition.log()), position);
+        let mut cursor = Cursor::new(Arc::clone(partition.log()), position);
+        cursor.resume();
         Self { partition, cursor, position, rest: None }
     }
 
     /// The next offset to be read.
     pub(crate) fn position(&self) -> Offset {
         self.position
+    }
+
+    /// Whether the next records are still on their way from another host.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.rest.is_none() && !self.cursor.has_received()
     }
 
     /// The next records that are on the disk, `max` of them at most and of one batch.

@@ -52,6 +52,11 @@ impl Notify {
         }
     }
 
+    /// For news that somebody waits for nearly every time: both sides pay a plain fence, and no other core is interrupted.
+    pub(crate) fn awaited() -> Self {
+        Self { barrier: Barrier::SYMMETRIC, ..Self::new() }
+    }
+
     /// Wakes everybody who waits. Call it after the condition was changed: half a fence and one load if nobody does.
     ///
     /// A waker that panics keeps none of the others asleep, and its panic ends here: the hook has reported it, and the
@@ -92,6 +97,11 @@ impl Notify {
     /// passed and it still has none. With a deadline in the past it is asked once.
     pub(crate) fn wait<R>(&self, deadline: Deadline, ready: impl FnMut() -> Option<R>) -> Option<R> {
         wait_any(&[self], deadline, ready)
+    }
+
+    /// The same without staying awake first, for news from another host: who brings them needs the core.
+    pub(crate) fn wait_asleep<R>(&self, deadline: Deadline, mut ready: impl FnMut() -> Option<R>) -> Option<R> {
+        ready().or_else(|| sleep(&[self], deadline, ready))
     }
 
     /// As [`wait`](Self::wait) without an end to it, for tasks.
@@ -276,6 +286,10 @@ fn wait_with<R>(
     if let Some(answer) = patience.ask_awake(deadline, &mut ready) {
         return Some(answer);
     }
+    sleep(notifies, deadline, ready)
+}
+
+fn sleep<R>(notifies: &[&Notify], deadline: Deadline, mut ready: impl FnMut() -> Option<R>) -> Option<R> {
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     let mut waiting: Vec<_> = notifies.iter().map(|notify| Waiting::new(*notify)).collect();
     loop {

@@ -361,8 +361,11 @@ impl Broker {
     ) -> Option<GroupPartition> {
         let log = open.map(|partition| partition.log());
         let end = log.map(|log| log.visible_end(Visibility::Committed));
-        // What cannot be read is told to those who read.
-        let next = log.zip(end).and_then(|(log, end)| log.time_of_next(offset.max(log.start()), end).ok().flatten());
+        // What cannot be read is told to those who read; and no other host is waited for.
+        let next = log
+            .filter(|log| log.remote().is_none())
+            .zip(end)
+            .and_then(|(log, end)| log.time_of_next(offset.max(log.start()), end).ok().flatten());
         Some(GroupPartition {
             partition: TopicPartition { topic: names.get(&topic)?.clone(), partition },
             offset,

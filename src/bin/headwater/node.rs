@@ -25,6 +25,12 @@ pub(crate) struct Node {
     /// How many of the seeds, from the first on, found the cluster [default: all]
     #[arg(long, value_name = "NODES", requires = "seeds")]
     bootstrap_expect: Option<u32>,
+    /// Into how many Raft groups a new cluster divides its partitions; it stays so [default: one for each founder]
+    #[arg(long, value_name = "COUNT", requires = "node")]
+    shards: Option<u32>,
+    /// How many nodes of a new cluster have each shard, 3 or 5; with more nodes each has a part [default: 5]
+    #[arg(long, value_name = "NODES", requires = "node")]
+    replication_factor: Option<u32>,
     /// The last resort, once, where most nodes are lost for ever: this one goes on alone, as another cluster. What the others
     /// had decided and it had not heard of is lost, though it was acked. ID is that of the lost cluster, as `headwater
     /// cluster status` shows it
@@ -54,6 +60,12 @@ impl Node {
         let founders = self.bootstrap_expect.unwrap_or(self.seeds.len().max(1) as u32);
         let cluster = Cluster::new(name, address).seeds(&self.seeds).bootstrap_expect(founders);
         let mut cluster = self.secured(cluster)?;
+        if let Some(shards) = self.shards {
+            cluster = cluster.shards(shards);
+        }
+        if let Some(replicas) = self.replication_factor {
+            cluster = cluster.replication_factor(replicas);
+        }
         if let Some(lost) = &self.recover_alone {
             cluster = cluster.recover_alone(lost);
         }

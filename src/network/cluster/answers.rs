@@ -10,12 +10,14 @@ use crate::group::errand::Refused;
 use crate::log::Cursor;
 use crate::log::writer::Appending;
 use crate::network::cluster::identity::Identity;
-use crate::network::cluster::node::{Node, TRY};
-use crate::network::cluster::request::{Batch, Charter, Fault, Greeting, Replica, Request, decode, encode};
+use crate::network::cluster::node::{Node, is_in_touch};
+use crate::network::cluster::request::{
+    Batch, Charter, Fault, Greeting, Outline, Replica, Request, TRY, decode, encode,
+};
 use crate::network::peer::Lane;
 use crate::network::peer::net::BoxFuture;
 use crate::network::raft::checkpoint::Checkpoint;
-use crate::network::raft::command::{Item, RawPlace, place};
+use crate::network::raft::command::{Item, RawPlace, place, raw};
 use crate::network::raft::machine::{Supplier, snapshot};
 use crate::network::raft::runtime::blocking;
 use crate::network::raft::store::REQUEST_BYTES;
@@ -67,6 +69,8 @@ impl Node {
             Request::Visit(visit) => self.receive(visit).await,
             Request::Inquire(inquiry) => encode(&blocking(|| self.broker().look_into(&inquiry).map_err(Refused::from))),
             Request::Last(shard) => encode(&self.last_decided(shard).await),
+            Request::Outline(replica) => encode(&blocking(|| self.describe(replica))),
+            Request::Standing { place, ids, epoch } => encode(&self.standing(place, &ids, epoch).await),
             Request::HasLeft(node) => encode(&self.ledger().is_some_and(|ledger| ledger.members().has_forgotten(node))),
         }
     }
@@ -84,6 +88,15 @@ impl Node {
             self.taken_up().wal.until_synced(replica.shard, last.index).await.ok()?;
         }
         Some(encode(&response))
+    }
+
+    fn describe(&self, replica: Replica) -> Option<Outline> {
+        // One that is cut off believes that it leads.
+        let is_in_touch = is_in_touch(&self.replica(replica)?.metrics().borrow());
+        let (outline, partitions) = (self.own_outline(replica.shard), self.partitions_of(replica.shard));
+        let offsets =
+            partitions.iter().map(|partition| partition.log()).map(|log| (raw(log.place()), log.start()..log.end()));
+        Some(Outline { leader: outline.leader.filter(|_| is_in_touch), offsets: offsets.collect(), ..outline })
     }
 
     fn take_place(&self, charter: Charter, founders: Vec<(String, String)>) -> Result<(), Fault> {
@@ -115,7 +128,7 @@ impl Node {
     fn fetch(&self, at: RawPlace, from: Offset, until: Offset) -> Result<Vec<Batch>, Fault> {
         let fetch = || -> Result<Vec<Batch>> {
             let partition = self.registry().partition(place(at))?;
-            let log = partition.log();
+            let log = &partition.local_log();
             let mut cursor = Cursor::new(Arc::clone(log), from.max(log.start()));
             let (mut batches, mut bytes) = (Vec::new(), 0);
             while bytes < REQUEST_BYTES
@@ -153,9 +166,10 @@ impl Node {
         if shard != 0 {
             ledgers[0].applied().until(checkpoint.after).await;
         }
+        let _writing = ledgers[shard as usize].writing().await;
         for point in &checkpoint.partitions {
             let at = place(point.place);
-            match self.registry().partition(at) {
+            match blocking(|| self.registry().partition(at)) {
                 // The first shard is further here.
                 Err(Error::UnknownTopic { .. } | Error::TopicDeleted { .. }) => {}
                 partition => self.catch_up(&*partition?, at, point.end, from).await?,
@@ -167,9 +181,9 @@ impl Node {
 
     /// Takes over the records of a partition that this node misses up to `end`.
     async fn catch_up(&self, partition: &Partition, at: Place, end: Offset, from: &str) -> Result<()> {
-        let at = (at.0.0, at.1);
-        while partition.log().end() < end {
-            let request = Request::Fetch { place: at, from: partition.log().end(), until: end };
+        let at = raw(at);
+        while partition.local_log().end() < end {
+            let request = Request::Fetch { place: at, from: partition.local_log().end(), until: end };
             let fetched: Option<Result<Vec<Batch>, Fault>> = self.ask(from, Lane::Bulk, &request, TRY).await;
             let batches = fetched.transpose().map_err(|fault| Error::Unsupported { what: fault.to_string() })?;
             let batches = batches.filter(|batches| !batches.is_empty()).ok_or_else(|| self.proposals().late())?;
@@ -186,19 +200,14 @@ impl Node {
 }
 
 impl Supplier for Node {
-    fn supply(&self, partition: Arc<Partition>, place: Place, end: Offset) -> BoxFuture<'_, Result<()>> {
+    fn supply(&self, partition: Arc<Partition>, place: Place, end: Offset) -> BoxFuture<'_, bool> {
         Box::pin(async move {
-            loop {
-                let members = self.members();
-                let here = self.accepted().map_or(0, |identity| identity.node);
-                for member in members.into_iter().filter(|(id, _)| *id != here).map(|(_, member)| member) {
-                    if self.catch_up(&partition, place, end, &member.address).await.is_ok() {
-                        return Ok(());
-                    }
+            for (_, member) in self.members().into_iter().filter(|(id, _)| !self.is(*id)) {
+                if self.catch_up(&partition, place, end, &member.address).await.is_ok() {
+                    return true;
                 }
-                // Nobody who has it is there: the others may go on, and this node waits for one.
-                tokio::time::sleep(TRY).await;
             }
+            false
         })
     }
 }

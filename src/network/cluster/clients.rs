@@ -4,11 +4,11 @@ use openraft::ServerState;
 
 use crate::error::Result;
 use crate::network::cluster::node::Node;
-use crate::network::cluster::proposals::shard_of;
 use crate::network::kafka::nodes::{self, Leadership, Nodes, Seat};
 use crate::network::peer::net;
 use crate::network::raft::NodeId;
 use crate::network::raft::command::Item;
+use crate::network::raft::placement::shard_of;
 use crate::replication::Place;
 
 /// Kafka's ids are shorter. No cluster has had so many nodes.
@@ -29,10 +29,16 @@ impl Nodes for Node {
     fn all(&self) -> Vec<nodes::Node> {
         let members = self.members();
         let reached = members.into_iter().filter_map(|(id, member)| {
-            let (host, port) = member.clients?;
+            // Of itself it knows best: its list is old after a start, and stays so without a majority.
+            let (host, port) = if self.is(id) { self.clients() } else { member.clients }?;
             Some(nodes::Node { id: wire_id(id), name: Some(member.name), host, port })
         });
         reached.collect()
+    }
+
+    fn replication_factor(&self) -> u32 {
+        let decided = self.ledger().map(|ledger| ledger.placement().replication_factor);
+        decided.filter(|replicas| *replicas > 0).unwrap_or(self.config().replication_factor)
     }
 
     fn shard_of(&self, place: Place) -> u32 {
@@ -41,14 +47,13 @@ impl Nodes for Node {
     }
 
     fn leadership(&self, shard: u32) -> Leadership {
-        let Some(raft) = self.rafts().get(shard as usize) else {
+        if shard as usize >= self.rafts().len() {
             return Leadership { leader: None, epoch: -1, replicas: Vec::new() };
-        };
-        let metrics = raft.metrics();
-        let metrics = metrics.borrow();
-        let replicas = metrics.membership_config.membership().voter_ids().map(wire_id).collect();
-        match metrics.current_leader {
-            Some(leader) => Leadership { leader: Some(wire_id(leader)), epoch: epoch(metrics.current_term), replicas },
+        }
+        let outline = self.outline(shard);
+        let replicas = outline.voters.into_iter().map(wire_id).collect();
+        match outline.leader {
+            Some(leader) => Leadership { leader: Some(wire_id(leader)), epoch: epoch(outline.term), replicas },
             // The term may be one in which nobody ever leads, and clients would not believe an earlier one after it.
             None => Leadership { leader: None, epoch: -1, replicas },
         }
@@ -59,7 +64,8 @@ impl Nodes for Node {
         let metrics = metrics.borrow();
         // A leader begins with an entry of its own, behind all that others have decided before.
         let has_begun = metrics.last_applied.is_some_and(|applied| applied.leader_id == metrics.vote.leader_id);
-        (metrics.state == ServerState::Leader && has_begun).then(|| epoch(metrics.current_term))
+        (metrics.state == ServerState::Leader && has_begun && self.is_complete(shard))
+            .then(|| epoch(metrics.current_term))
     }
 
     fn announce(&self, host: Option<String>, port: u16) {

@@ -17,7 +17,9 @@ pub(crate) async fn hear(node: Arc<Node>) {
     loop {
         let heard = applied.index();
         // What cannot be read is tried again with the next; until then the node is in doubt, after a while.
-        let _ = blocking(|| node.rules().catch_up());
+        if node.rules().have_news() {
+            let _ = blocking(|| node.rules().catch_up());
+        }
         applied.until(heard + 1).await;
     }
 }

@@ -53,7 +53,8 @@ impl Drop for Finder {
 pub(crate) fn runtime(address: &str) -> Result<Runtime> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let mut builder = Builder::new_multi_thread();
-    let built = builder.worker_threads(cores.clamp(2, 4)).thread_name("headwater-cluster").enable_all().build();
+    // Half of the cores: a decision is many short steps, and each that wakes another thread costs more than it does.
+    let built = builder.worker_threads((cores / 2).clamp(1, 4)).thread_name("headwater-cluster").enable_all().build();
     built.map_err(|source| Error::Listen { address: address.into(), source: Arc::new(source) })
 }
 

@@ -48,7 +48,8 @@ pub(crate) async fn settle(node: &Node) -> Result<Identity> {
                     Some(Ok(charter)) => {
                         // The others may have some.
                         node.rules().set_doubt(true);
-                        return node.accept(Identity::new(charter));
+                        return node
+                            .accept(Identity { remote: (1..charter.shards).collect(), ..Identity::new(charter) });
                     }
                     Some(Err(Fault::Refused(reason))) => refusal = Some(reason),
                     Some(Err(Fault::NotLeader(_) | Fault::NotReady)) | None => {}
@@ -110,8 +111,7 @@ pub(crate) async fn found(node: &Node, identity: &Identity) -> Result<()> {
         }
     }
     node.rafts().iter().for_each(|raft| raft.runtime_config().elect(true));
-    let settled = Identity { founders: Vec::new(), ..identity.clone() };
-    node.taken_up().wal.space().until_there(|| node.note(settled.clone())).await
+    node.note(|identity| identity.founders.clear()).await
 }
 
 /// Gives the other founders their places, if they have none (N-3). Returns how many have theirs, this one among them.

@@ -28,7 +28,7 @@ use crate::network::peer::Lane;
 use crate::network::raft::{NodeId, Raft, ShardId, Vote};
 
 /// A replica that is no further behind may vote, and lead.
-pub(crate) const CLOSE_BY: u64 = 100;
+const CLOSE_BY: u64 = 100;
 /// How long proposals are held up at most.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// How long the others have to let go of the leader, before the election begins without them.
@@ -43,6 +43,7 @@ impl Node {
             let last = self.taken_up().wal.extent(shard).last.map_or(0, |last| last.index);
             (has.index + CLOSE_BY >= last).then_some(())?;
             self.hail(heir).await.filter(|greeting| greeting.is_fit)?;
+            self.is_ready(shard, heir).await.then_some(())?;
             let address = self.address_of(shard, heir)?;
             let _held = self.taken_up().gates[shard as usize].write().await; // H-1
             // What was let through before stands in the log by then. It need not be done here: a full disk may be why this
@@ -63,6 +64,13 @@ impl Node {
             Some(())
         };
         timeout(PATIENCE, handing).await.is_ok_and(|done| done.is_some())
+    }
+
+    /// Whether another node could serve a shard that this one leads: to have the log is not to have applied it.
+    pub(crate) async fn is_ready(&self, shard: ShardId, node: NodeId) -> bool {
+        let applied = self.taken_up().ledgers[shard as usize].applied().index();
+        let outline = self.ask_outline(shard, node).await;
+        outline.is_some_and(|outline| outline.is_complete && outline.applied_index() + CLOSE_BY >= applied)
     }
 
     /// Stands for election in a shard whose leader hands over, once everything up to `last` is here.

@@ -4,16 +4,17 @@
 //! written once before the node acts as a member, and at each start: who asks after a restart is told apart from who
 //! asked before it.
 
+use std::collections::BTreeSet;
 use std::io;
 
 use crate::error::{Error, Result};
 use crate::network::cluster::request::Charter;
-use crate::network::raft::NodeId;
+use crate::network::raft::{NodeId, ShardId};
 use crate::producer_state::snapshot::replace_file;
 use crate::topic::{CLUSTER, Home, IDENTITY};
 
 const FIRST_LINE: &str = "headwater cluster "; // F-27: followed by the version
-const VERSION: u32 = 1; // F-18
+const VERSION: u32 = 2; // F-18
 
 /// Who a node is.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -26,6 +27,8 @@ pub(crate) struct Identity {
     pub(crate) incarnation: u64,
     /// Its cluster is to have no other node, and the log does not say so yet.
     pub(crate) is_alone: bool,
+    /// The shards that it reads from other nodes: what it has of their records may be a part, or nothing.
+    pub(crate) remote: BTreeSet<ShardId>,
     /// Those with whom it founds the cluster, by name and address, in the order of their ids; empty once that is done.
     pub(crate) founders: Vec<(String, String)>,
 }
@@ -33,7 +36,7 @@ pub(crate) struct Identity {
 impl Identity {
     /// A node with a place in a cluster.
     pub(crate) fn new(Charter { cluster, shards, node }: Charter) -> Self {
-        Self { cluster, node, shards, incarnation: 0, is_alone: false, founders: Vec::new() }
+        Self { cluster, node, shards, incarnation: 0, is_alone: false, remote: BTreeSet::new(), founders: Vec::new() }
     }
 
     /// Who this node is, if it is anybody.
@@ -54,7 +57,7 @@ impl Identity {
         let text = String::from_utf8(bytes).map_err(|_| refuse())?;
         let version = text.lines().next().and_then(|line| line.strip_prefix(FIRST_LINE)).ok_or_else(refuse)?;
         match version.parse::<u32>() {
-            Ok(VERSION) => parse(&text).map(Some).ok_or_else(refuse),
+            Ok(1..=VERSION) => parse(&text).map(Some).ok_or_else(refuse),
             Ok(found) => Err(Error::UnsupportedVersion { path, found, supported: VERSION }),
             Err(_) => Err(refuse()),
         }
@@ -72,11 +75,14 @@ impl Identity {
 }
 
 fn print(identity: &Identity) -> String {
-    let Identity { cluster, node, shards, incarnation, is_alone, founders } = identity;
+    let Identity { cluster, node, shards, incarnation, is_alone, remote, founders } = identity;
     let mut text =
         format!("{FIRST_LINE}{VERSION}\ncluster {cluster:032x}\nnode {node}\nshards {shards}\nstart {incarnation}\n");
     if *is_alone {
         text += "alone\n";
+    }
+    for shard in remote {
+        text += &format!("remote {shard}\n");
     }
     for (name, address) in founders {
         text += &format!("founder {name} {address}\n");
@@ -96,12 +102,14 @@ fn parse(text: &str) -> Option<Identity> {
     let (node, shards, incarnation) =
         (next("node")?.parse().ok()?, next("shards")?.parse().ok()?, next("start")?.parse().ok()?);
     let is_alone = lines.next_if_eq(&"alone").is_some();
+    let remote = std::iter::from_fn(|| lines.next_if(|line| line.starts_with("remote ")));
+    let remote = remote.map(|line| line.split_once(' ')?.1.parse().ok()).collect::<Option<_>>()?;
     let founder = |line: &str| {
         let (name, address) = line.strip_prefix("founder ")?.split_once(' ')?;
         Some((name.to_string(), address.to_string()))
     };
     let founders = lines.map(founder).collect::<Option<_>>()?;
-    Some(Identity { cluster, node, shards, incarnation, is_alone, founders })
+    Some(Identity { cluster, node, shards, incarnation, is_alone, remote, founders })
 }
 
 #[cfg(test)]
@@ -111,10 +119,18 @@ mod tests {
     #[test]
     fn a_node_is_who_it_was_and_no_changed_byte_makes_it_another() {
         let founders = vec![("a".to_string(), "10.0.0.1:7400".to_string()), ("b".into(), "b.example:1".into())];
-        let identity = Identity { cluster: 7 << 90, node: 3, shards: 6, incarnation: 41, is_alone: true, founders };
+        let identity = Identity {
+            cluster: 7 << 90,
+            node: 3,
+            shards: 6,
+            incarnation: 41,
+            is_alone: true,
+            remote: [4].into(),
+            founders,
+        };
         let text = print(&identity);
-        let expected = "headwater cluster 1\ncluster 000000001c0000000000000000000000\nnode 3\nshards 6\nstart 41\nalone\n\
-                        founder a 10.0.0.1:7400\nfounder b b.example:1\ncrc32 ";
+        let expected = "headwater cluster 2\ncluster 000000001c0000000000000000000000\nnode 3\nshards 6\nstart 41\nalone\n\
+                        remote 4\nfounder a 10.0.0.1:7400\nfounder b b.example:1\ncrc32 ";
         assert_eq!(text.rsplit_once(' ').map(|(text, _)| text), expected.strip_suffix(' ')); // F-27
         assert_eq!(parse(&text), Some(identity));
         for at in 0..text.len() {

@@ -1,18 +1,20 @@
 //! Several processes as one broker: the same topics on each, for as long as most of them are there.
 //!
 //! - What is said: `settings`, how a node takes part; `visit`, what a program asks that is no member; `request` and
-//!   `link`, how the nodes talk.
+//!   `link`, how the nodes talk; `routes`, whom to ask for a shard that is not here.
 //! - What a node has: `proposals`, what it wants decided; `identity`, who it is; `producers`, their names; `seats`, the members of
 //!   groups that it coordinates; `recovery`, how it goes on alone; `rules`, who may do what and how much; `node`, all of it.
-//! - What it does: `handover`, how another comes to lead; `status`; `reception`, for programs that are no members; `answers`;
+//! - What it does: `handover`, how another comes to lead; `balance`, how leaders move shards, and `custody`, how their
+//!   records come and go; `status`; `reception`, for programs that are no members; `answers`;
 //!   `founding`, how it comes to its place; `compliance` with the rules; `transactions`, which somebody has to end; `rounds`;
 //!   `carrier`, for members of groups; `crew`, the threads; `clients`, what Kafka's clients are told of it.
 //! - Who is no member: `guide`, whom it asks; `visitor`, its broker. `simulation`: how tests run nodes on simulated machines.
 
 pub(crate) mod settings;
-pub(crate) mod proposals;
 pub(crate) mod visit;
 pub(crate) mod request;
+pub(crate) mod routes;
+pub(crate) mod proposals;
 pub(crate) mod identity;
 pub(crate) mod link;
 pub(crate) mod producers;
@@ -21,6 +23,8 @@ pub(crate) mod recovery;
 pub(crate) mod rules;
 pub(crate) mod node;
 pub(crate) mod handover;
+pub(crate) mod balance;
+pub(crate) mod custody;
 pub(crate) mod status;
 pub(crate) mod reception;
 pub(crate) mod answers;
@@ -310,7 +314,7 @@ impl Running {
         let done = Arc::new((OnceLock::new(), Notify::new()));
         let (node, theirs) = (Arc::clone(&self.node), Arc::clone(&done));
         runtime.spawn(async move {
-            let in_time = timeout(END_WAIT, rounds::retire(&node)).await.is_ok();
+            let in_time = timeout(END_WAIT, balance::retire(&node)).await.is_ok();
             node.end_replicas().await;
             let _ = theirs.0.set(in_time);
             theirs.1.notify_all();

@@ -1,4 +1,4 @@
-//! One node: who it is, its replicas of all shards, and what it asks of others.
+//! One node: who it is, its replicas of the shards, and what it asks of others.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,9 +17,10 @@ use crate::error::{Error, Result};
 use crate::group::Groups;
 use crate::network::cluster::identity::Identity;
 use crate::network::cluster::link::Links;
-use crate::network::cluster::proposals::Proposals;
+use crate::network::cluster::proposals::{Locality, Proposals};
 use crate::network::cluster::recovery::{recover, stand_alone};
-use crate::network::cluster::request::{Fault, Greeting, Proposed, Request, decode, encode};
+use crate::network::cluster::request::{Fault, Greeting, Outline, Proposed, Replica, Request, TRY, decode, encode};
+use crate::network::cluster::routes::{Known, READ_AHEAD_DEFAULT, Routes};
 use crate::network::cluster::rules::Rules;
 use crate::network::cluster::seats::Seats;
 use crate::network::cluster::settings::Cluster;
@@ -38,8 +39,6 @@ use crate::sync::plain::Mutex;
 use crate::time::Deadline;
 use crate::topic::Home;
 
-/// How long one try of having something decided may take, before the leader is looked for anew.
-pub(crate) const TRY: Duration = Duration::from_secs(2);
 /// How long after its last word nobody stands against a leader, or votes for who does.
 pub(crate) const LEASE: Duration = Duration::from_secs(1);
 /// How long another node has to say how it is.
@@ -52,6 +51,7 @@ pub(crate) struct Node {
     registry: Arc<Registry>,
     settings: Cluster,
     peers: Peers,
+    routes: Arc<Routes>,
     proposals: Arc<Proposals>,
     /// Who this node is. Guards only itself.
     identity: Mutex<Option<Identity>>,
@@ -83,6 +83,8 @@ pub(crate) struct TakenUp {
     pub(crate) ledgers: Box<[Arc<Ledger>]>,
     /// By shard: what is proposed here goes through, but while the shard's leader hands over.
     pub(crate) gates: Box<[RwLock<()>]>,
+    /// By shard: what others last said of it, while the replica here may not be told. Guards only itself.
+    heard: Box<[Mutex<Option<Outline>>]>,
 }
 
 impl fmt::Debug for Node {
@@ -100,7 +102,10 @@ impl Node {
     pub(crate) fn open(broker: &Broker, settings: Cluster, peers: Peers) -> Result<Arc<Self>> {
         let registry = broker.registry();
         let home = registry.home();
-        let proposals = Arc::new(Proposals::new(settings.patience));
+        // Until it knows the members there is nobody else to ask.
+        let seeds = vec![settings.address.clone()];
+        let routes = Routes::new(peers.clone(), seeds, settings.patience, READ_AHEAD_DEFAULT as usize);
+        let proposals = Arc::new(Proposals::new(Arc::clone(&routes)));
         let mut known = Identity::read(home)?;
         if let Some(lost) = &settings.lost {
             known = Some(recover(home, known, lost, draw(home))?);
@@ -121,6 +126,7 @@ impl Node {
             registry,
             settings,
             peers,
+            routes,
             proposals,
             identity,
             taken_up,
@@ -130,7 +136,7 @@ impl Node {
             rules,
             broker: broker.detached(),
             seats: Seats::default(),
-            shifts: Notify::new(),
+            shifts: Notify::awaited(),
             failure: Mutex::new(None),
             failed: Notify::new(),
             refusal: Mutex::new(None),
@@ -146,7 +152,7 @@ impl Node {
     }
 
     /// Opens what there is of the shards, once it is known who the node is.
-    pub(crate) fn take_up(&self, identity: Identity) -> Result<()> {
+    pub(crate) fn take_up(&self, mut identity: Identity) -> Result<()> {
         if self.taken_up.get().is_some() {
             return Ok(());
         }
@@ -156,6 +162,7 @@ impl Node {
             let wal = Arc::new(Wal::open(home, identity.incarnation == 0, self.settings.log_segment_bytes)?);
             if identity.is_alone {
                 stand_alone(home, &wal, &identity, &self.settings)?;
+                identity.remote.clear();
             }
             let identity = Identity { incarnation: identity.incarnation + 1, is_alone: false, ..identity };
             identity.write(home)?;
@@ -165,10 +172,13 @@ impl Node {
             for shard in 1..identity.shards {
                 ledgers.push(Ledger::open(&self.registry, shard, Some(listed))?);
             }
-            self.proposals.open(ledgers.iter().map(|ledger| Arc::clone(ledger.places())));
+            let locality = |shard| if identity.remote.contains(&shard) { Locality::Remote } else { Locality::Local };
+            self.proposals
+                .open((0..).zip(&ledgers).map(|(shard, ledger)| (Arc::clone(ledger.places()), locality(shard))));
+            let heard = ledgers.iter().map(|_| Mutex::default()).collect();
             self.peers.set_hello(Hello { cluster: identity.cluster, node: identity.node });
             let gates = ledgers.iter().map(|_| RwLock::default()).collect();
-            let is_first = self.taken_up.set(TakenUp { wal, ledgers: ledgers.into(), gates }).is_ok();
+            let is_first = self.taken_up.set(TakenUp { wal, ledgers: ledgers.into(), gates, heard }).is_ok();
             assert!(is_first, "a node was taken up twice");
             *self.identity.lock() = Some(identity);
             Ok(())
@@ -374,12 +384,17 @@ impl Node {
         Ok(identity)
     }
 
-    /// Notes something else about who it is.
-    pub(crate) fn note(&self, identity: Identity) -> Result<()> {
-        let mut accepted = self.identity.lock();
-        blocking(|| identity.write(self.registry.home()))?;
-        *accepted = Some(identity);
-        Ok(())
+    /// Notes something else about who it is, durably. For space it waits.
+    pub(crate) async fn note(&self, change: impl Fn(&mut Identity)) -> Result<()> {
+        let note = || {
+            let mut accepted = self.identity.lock();
+            let mut identity = accepted.clone().expect("it was taken up");
+            change(&mut identity);
+            identity.write(self.registry.home())?;
+            *accepted = Some(identity);
+            Ok(())
+        };
+        self.taken_up().wal.space().until_there(note).await
     }
 
     pub(crate) fn greeting(&self) -> Greeting {
@@ -397,6 +412,63 @@ impl Node {
         self.taken_up.get().is_some_and(|taken_up| taken_up.wal.has_voted())
     }
 
+    // ── What it knows of a shard ──
+
+    /// Who leads a shard, as far as this node knows.
+    pub(crate) fn leader_of(&self, shard: ShardId) -> Option<NodeId> {
+        let raft = self.rafts().get(shard as usize)?;
+        let heard = self.taken_up().heard[shard as usize].lock().as_ref().map(|heard| heard.leader);
+        heard.unwrap_or_else(|| raft.metrics().borrow().current_leader)
+    }
+
+    /// A shard as this node knows it, from its replica or from others.
+    pub(crate) fn outline(&self, shard: ShardId) -> Outline {
+        let heard = self.taken_up().heard[shard as usize].lock().clone();
+        heard.unwrap_or_else(|| self.own_outline(shard))
+    }
+
+    /// The same of all shards, once they run.
+    pub(crate) fn outlines(&self) -> impl Iterator<Item = Outline> {
+        (0..).zip(self.rafts()).map(|(shard, _)| self.outline(shard))
+    }
+
+    /// A shard as the replica here knows it, which is not told anything once it was taken out.
+    pub(crate) fn own_outline(&self, shard: ShardId) -> Outline {
+        let (is_complete, metrics) = (self.is_complete(shard), self.rafts()[shard as usize].metrics());
+        let metrics = metrics.borrow();
+        let membership = metrics.membership_config.membership();
+        Outline {
+            node: metrics.id,
+            leader: metrics.current_leader,
+            term: metrics.current_term,
+            voters: membership.voter_ids().collect(),
+            learners: membership.learner_ids().collect(),
+            is_settled: membership.get_joint_config().len() == 1
+                && *metrics.membership_config.log_id() <= metrics.last_applied,
+            applied: metrics.last_applied,
+            is_complete,
+            offsets: Vec::new(),
+        }
+    }
+
+    /// Whether this node serves a shard's records, and lacks none of those that it has applied.
+    pub(crate) fn is_complete(&self, shard: ShardId) -> bool {
+        !self.proposals.line(shard).is_remote() && self.taken_up().ledgers[shard as usize].is_complete()
+    }
+
+    /// Goes by what others say of a shard, or by the replica here again.
+    pub(crate) fn set_heard(&self, shard: ShardId, outline: Option<Outline>) {
+        *self.taken_up().heard[shard as usize].lock() = outline;
+        self.note_shift();
+    }
+
+    /// Has readers of remote partitions know whom to ask.
+    pub(crate) fn note_routes(&self) {
+        let members = self.members().into_iter().map(|(id, member)| (id, member.address)).collect();
+        let leaders = self.outlines().map(|outline| outline.leader).collect();
+        self.routes.note(Known { cluster: self.accepted().map_or(0, |identity| identity.cluster), members, leaders });
+    }
+
     // ── What it asks ──
 
     /// How another member is; `None` if it does not answer.
@@ -404,6 +476,12 @@ impl Node {
         let address = self.address_of(0, id)?;
         let greeting: Greeting = self.ask(&address, Lane::Control, &Request::Hail(self.greeting()), PATIENCE).await?;
         (greeting.node == id).then_some(greeting)
+    }
+
+    /// How another member's replica of a shard is; `None` if it does not answer.
+    pub(crate) async fn ask_outline(&self, shard: ShardId, node: NodeId) -> Option<Outline> {
+        let request = Request::Outline(Replica { shard, node });
+        self.ask(&self.address_of(shard, node)?, Lane::Control, &request, PATIENCE).await?
     }
 
     /// Whether the others say that this node was a member, and is none any more.
@@ -457,10 +535,8 @@ impl Node {
         command: Command,
         late: Instant,
     ) -> Result<(LogId, Decided)> {
-        let raft = &self.rafts()[shard as usize];
         while Instant::now() < late {
-            let leader = raft.metrics().borrow().current_leader;
-            let proposed = match leader {
+            let proposed = match self.leader_of(shard) {
                 None => None,
                 Some(leader) if self.is(leader) => Some(self.propose_here(shard, command.clone()).await),
                 Some(leader) => match self.address_of(shard, leader) {
@@ -469,7 +545,7 @@ impl Node {
                         let request = Request::Propose(shard, command.clone());
                         // One that is gone may never say so.
                         let is_other = |other: NodeId| (other != leader).then_some(());
-                        let overtaken = self.until(shard, |now| now.current_leader.and_then(is_other));
+                        let overtaken = self.shifts.until(|| self.leader_of(shard).and_then(is_other));
                         unless(overtaken, self.ask(&address, Lane::Bulk, &request, TRY)).await.flatten()
                     }
                 },
@@ -533,7 +609,7 @@ impl Node {
             },
         };
         let Some(last) = last else { return false };
-        timeout(TRY, self.taken_up().ledgers[0].applied().until(last)).await.is_ok()
+        timeout(TRY, self.taken_up().ledgers[0].applied().until(last)).await.is_ok() && self.is_complete(0)
     }
 
     /// The last that a shard has decided, if this node leads it: most nodes are asked whether it still does.

@@ -12,9 +12,11 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::error::{Error, Result};
+use crate::network::cluster::routes::Routes;
 use crate::network::raft::ShardId;
 use crate::network::raft::command::{Decided, Item};
 use crate::network::raft::machine::Places;
+use crate::network::raft::placement::shard_of;
 use crate::replication::{Change, Place, Replica, Replication};
 use crate::ring::Notify;
 use crate::submission::{Completion, Submission};
@@ -37,12 +39,8 @@ pub(crate) struct Proposals {
     opened: Notify,
     /// Why nothing is taken any more, if so. Guards only itself.
     ended: Mutex<Option<Error>>,
-    patience: Duration,
+    routes: Arc<Routes>,
     open: Arc<Open>,
-    /// Since which election this node leads the first shard; 0 while it does not.
-    term: AtomicU64,
-    /// The last entry of the first shard that somebody here was told of, which may not be done here yet.
-    told: AtomicU64,
 }
 
 /// How much was asked for and has no answer.
@@ -81,6 +79,21 @@ pub(crate) struct Line {
     news: tokio::sync::Notify,
     /// Most of those who decide are in touch with this node.
     has_majority: AtomicBool,
+    /// Since which election this node leads the shard; 0 while it does not.
+    term: AtomicU64,
+    /// The last entry that somebody here was told of, which may not be done here yet.
+    told: AtomicU64,
+    /// Guards only itself.
+    locality: Mutex<Locality>,
+}
+
+/// Where a shard's records are read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Locality {
+    /// From this node's replica.
+    Local,
+    /// From other nodes: there is no replica here, or it is still catching up.
+    Remote,
 }
 
 /// Something that is to be decided, and who wants to know.
@@ -178,24 +191,21 @@ fn late(after: Duration) -> Error {
 }
 
 impl Proposals {
-    /// `patience` is how long somebody waits for a majority at most.
-    pub(crate) fn new(patience: Duration) -> Self {
+    pub(crate) fn new(routes: Arc<Routes>) -> Self {
         Self {
             lines: OnceLock::new(),
             opened: Notify::new(),
             ended: Mutex::new(None),
-            patience,
+            routes,
             open: Arc::new(Open { count: AtomicUsize::new(0), none: Notify::new() }),
-            term: AtomicU64::new(0),
-            told: AtomicU64::new(0),
         }
     }
 
     /// From now on there is somebody to ask.
-    pub(crate) fn open(&self, places: impl IntoIterator<Item = Arc<Places>>) {
-        let line = |places| {
-            let (waiting, news, has_majority) = Default::default();
-            Line { places, waiting, news, has_majority }
+    pub(crate) fn open(&self, places: impl IntoIterator<Item = (Arc<Places>, Locality)>) {
+        let line = |(places, locality)| {
+            let (waiting, news, has_majority, term, told) = Default::default();
+            Line { places, waiting, news, has_majority, term, told, locality: Mutex::new(locality) }
         };
         let is_first = self.lines.set(places.into_iter().map(line).collect()).is_ok();
         assert!(is_first, "the lines of a node were opened twice");
@@ -212,7 +222,7 @@ impl Proposals {
 
     /// How long somebody waits for a majority at most.
     pub(crate) fn patience(&self) -> Duration {
-        self.patience
+        self.routes.patience()
     }
 
     /// The shard that decides on a partition: the first on the broker's own, so that one node coordinates.
@@ -220,29 +230,10 @@ impl Proposals {
         shard_of(partition.topic.as_str(), place, self.lines.get().map_or(1, |lines| lines.len()))
     }
 
-    /// Notes since when this node leads the first shard, if it does. Whether that is news.
-    pub(crate) fn set_term(&self, term: Option<u64>) -> bool {
-        let term = term.unwrap_or(0);
-        // Relaxed: whoever acts on it has the journals' claims to keep it in order.
-        self.term.swap(term, Ordering::Relaxed) != term
-    }
-
-    /// Notes that somebody is about to be told of an entry of the first shard.
-    pub(crate) fn note_told(&self, index: u64) {
-        // Release: pairs with the Acquire in `told`. Whoever is told has it noted.
-        self.told.fetch_max(index, Ordering::Release);
-    }
-
-    /// The last entry of the first shard that somebody here was told of: what he asks other shards for may count on it.
-    pub(crate) fn told(&self) -> u64 {
-        // Acquire: pairs with the Release in `note_told`.
-        self.told.load(Ordering::Acquire)
-    }
-
     /// Waits until there are lines, or will be none.
     fn wait_open(&self) -> Result<()> {
         let is_open = || (self.lines.get().is_some() || self.ended.lock().is_some()).then_some(());
-        self.opened.wait(Deadline::after(self.patience), is_open).ok_or_else(|| self.late())
+        self.opened.wait(Deadline::after(self.patience()), is_open).ok_or_else(|| self.late())
     }
 
     /// Asks a shard for something, and does not wait.
@@ -288,11 +279,45 @@ impl Proposals {
 
     /// What those are told who have waited too long.
     pub(crate) fn late(&self) -> Error {
-        late(self.patience)
+        late(self.patience())
     }
 }
 
 impl Line {
+    /// Notes since when this node leads the shard, if it does. Whether that is news.
+    pub(crate) fn set_term(&self, term: Option<u64>) -> bool {
+        let term = term.unwrap_or(0);
+        // Relaxed: whoever acts on it has the journals' claims to keep it in order.
+        self.term.swap(term, Ordering::Relaxed) != term
+    }
+
+    /// Notes that somebody is about to be told of an entry.
+    pub(crate) fn note_told(&self, index: u64) {
+        // Release: pairs with the Acquire in `told`. Whoever is told has it noted.
+        self.told.fetch_max(index, Ordering::Release);
+    }
+
+    /// The last entry that somebody here was told of.
+    pub(crate) fn told(&self) -> u64 {
+        // Acquire: pairs with the Release in `note_told`.
+        self.told.load(Ordering::Acquire)
+    }
+
+    fn term(&self) -> Option<u64> {
+        // Relaxed: as in `set_term`.
+        Some(self.term.load(Ordering::Relaxed)).filter(|term| *term > 0)
+    }
+
+    /// Whether the shard's records are read from other nodes.
+    pub(crate) fn is_remote(&self) -> bool {
+        *self.locality.lock() == Locality::Remote
+    }
+
+    /// Counts for partitions that are opened from now on.
+    pub(crate) fn set_locality(&self, locality: Locality) {
+        *self.locality.lock() = locality;
+    }
+
     /// Notes whether most of those who decide here are in touch with this node.
     pub(crate) fn set_majority(&self, is_there: bool) {
         // Relaxed: it is told to people, and nothing is done on it.
@@ -320,15 +345,6 @@ impl Line {
         let count = waiting.iter().map_while(|asked| fits(asked).then_some(())).count().max(1).min(waiting.len());
         waiting.drain(..count).collect()
     }
-}
-
-/// Which of so many shards decides on a partition.
-pub(crate) fn shard_of(topic: &str, (id, partition): Place, shards: usize) -> ShardId {
-    if topic.starts_with("__") {
-        return 0;
-    }
-    // The id is drawn, so its lowest bits are as good as any hash; a topic's partitions go to one after the other.
-    ((id.0 as u64).wrapping_add(u64::from(partition)) % shards.max(1) as u64) as ShardId
 }
 
 /// Tells all what was decided, in their order.
@@ -369,8 +385,11 @@ impl Replication for Proposals {
     }
 
     fn term(&self) -> Option<u64> {
-        // Relaxed: as in `set_term`.
-        Some(self.term.load(Ordering::Relaxed)).filter(|term| *term > 0)
+        self.lines.get()?.first()?.term()
+    }
+
+    fn leads(&self, shard: u32) -> bool {
+        self.line(shard).term().is_some()
     }
 
     /// While one shard finds a new leader others have theirs.
@@ -381,7 +400,14 @@ impl Replication for Proposals {
 
     fn replica(&self, partition: &TopicPartition, place: Place) -> Replica {
         let shard = self.shard_of(partition, place);
-        self.line(shard).places.replica(shard, place)
+        let (line, others) = (self.line(shard), self.routes.to(shard, partition, place));
+        Replica {
+            shard,
+            clock: line.places.clock().clone(),
+            point: line.places.point(place),
+            others,
+            is_remote: line.is_remote(),
+        }
     }
 }
 
@@ -392,8 +418,8 @@ mod tests {
 
     #[test]
     fn whoever_waits_is_told_when_nobody_works_at_its_request_any_more() {
-        let proposals = Proposals::new(Duration::from_secs(1));
-        proposals.open([Arc::new(Places::new(&Checkpoint::default()))]);
+        let proposals = Proposals::new(Routes::nowhere());
+        proposals.open([(Arc::new(Places::new(&Checkpoint::default())), Locality::Local)]);
         let answer = proposals.ask(0, Item::Forget { node: 7 });
         drop(proposals.line(0).take_some());
         assert!(matches!(answer.outcome.get(), Some(Err(Error::Timeout { .. }))), "{answer:?}");

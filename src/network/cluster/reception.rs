@@ -1,4 +1,4 @@
-//! What a node answers [visitors](crate::network::cluster::visit).
+//! What a node answers [visitors](crate::network::cluster::visit), and members that have no replica of a partition.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -11,11 +11,10 @@ use tokio::time::{Instant, timeout};
 use crate::batch::foreign;
 use crate::config::{Start, Visibility};
 use crate::error::{Error, Result};
-use crate::log::Cursor;
 use crate::log::remote::Told;
-use crate::network::cluster::node::{Node, TRY, is_in_touch};
-use crate::network::cluster::proposals::shard_of;
-use crate::network::cluster::request::{Fault, Proposed, encode};
+use crate::log::{Cursor, Log};
+use crate::network::cluster::node::{Node, is_in_touch};
+use crate::network::cluster::request::{Fault, Proposed, TRY, encode};
 use crate::network::cluster::status::ClusterStatus;
 use crate::network::cluster::visit::{ITEMS_MAX, Portion, Seen, View, Visit};
 use crate::network::raft::checkpoint::Listed;
@@ -24,6 +23,7 @@ use crate::network::raft::runtime::blocking;
 use crate::network::raft::store::REQUEST_BYTES;
 use crate::network::raft::{Raft, ShardId};
 use crate::partition::Partition;
+use crate::producer_state::state::Standing;
 use crate::types::Offset;
 
 /// An answer takes no longer than that.
@@ -71,17 +71,14 @@ impl Node {
                 encode(&self.read(place, from, bytes as usize, hold(hold_ms)).await)
             }
             Visit::Find(at, start) => encode(&blocking(|| {
-                self.tell(at, |partition| match start {
+                self.tell(at, |log| match start {
                     // It is for who asks to say whether the log has it.
                     Start::Offset(offset) => Ok(offset),
-                    start => partition.log().offset_of(start, Visibility::Committed),
+                    start => log.offset_of(start, Visibility::Committed),
                 })
             })),
             Visit::TimeOfNext(at, from) => encode(&blocking(|| {
-                self.tell(at, |partition| {
-                    let log = partition.log();
-                    log.time_of_next(from, log.visible_end(Visibility::Committed))
-                })
+                self.tell(at, |log| log.time_of_next(from, log.visible_end(Visibility::Committed)))
             })),
             Visit::Status => encode(&ClusterStatus::of(self)),
         }
@@ -109,7 +106,7 @@ impl Node {
             seen: seen_now,
             applied,
             members: self.members().into_iter().map(|(id, member)| (id, member.address)).collect(),
-            leaders: self.rafts().iter().map(|raft| raft.metrics().borrow().current_leader).collect(),
+            leaders: self.outlines().map(|outline| outline.leader).collect(),
             topics: (seen != Some(seen_now)).then(topics),
         })
     }
@@ -140,18 +137,30 @@ impl Node {
         self.have_decided(shard, command, late).await.map_err(|_| Fault::NotReady)
     }
 
-    /// A partition that is not one of the cluster's own: those say who may log in, for one.
-    fn partition_for_visitors(&self, at: RawPlace) -> Result<Arc<Partition>> {
-        let partition = self.registry().partition(place(at))?;
-        match partition.name().topic.as_str().starts_with("__") {
-            true => Err(Error::UnknownTopic { topic: place(at).0.to_string() }),
-            false => Ok(partition),
+    /// A partition that is served from this node's files, with its log. None of the cluster's own is: those say who may log
+    /// in, for one.
+    fn served(&self, at: RawPlace) -> Result<(Arc<Partition>, Arc<Log>), Fault> {
+        let partition = self.registry().partition(place(at)).map_err(refused)?;
+        if partition.name().topic.as_str().starts_with("__") {
+            return Err(refused(Error::UnknownTopic { topic: place(at).0.to_string() }));
+        }
+        let log = Arc::clone(partition.log());
+        let is_complete = partition.replicated().is_some_and(|replicated| self.is_complete(replicated.shard));
+        if is_complete && log.remote().is_none() { Ok((partition, log)) } else { Err(Fault::NotReady) }
+    }
+
+    /// How a named producer stands after everything that was acked.
+    pub(crate) async fn standing(&self, at: RawPlace, ids: &[i64], epoch: i16) -> Result<Result<Standing, i16>, Fault> {
+        let (partition, _) = blocking(|| self.served(at))?;
+        if self.is_current(&partition).await {
+            Ok(partition.local_standing(ids, epoch))
+        } else {
+            Err(Fault::NotLeader(None))
         }
     }
 
     async fn read(&self, at: RawPlace, from: Offset, bytes: usize, hold: Duration) -> Portion {
-        let Ok(partition) = blocking(|| self.partition_for_visitors(at)) else { return Portion::Elsewhere };
-        let log = partition.log();
+        let Ok((partition, log)) = blocking(|| self.served(at)) else { return Portion::Elsewhere };
         if !hold.is_zero() {
             // Where nothing comes it is told that.
             let has_more = || (log.end() > from).then_some(());
@@ -167,7 +176,7 @@ impl Node {
             return Portion::Elsewhere;
         }
         let read = || -> Result<Portion> {
-            let (mut cursor, end) = (Cursor::new(Arc::clone(log), from), log.end());
+            let (mut cursor, end) = (Cursor::new(Arc::clone(&log), from), log.end());
             let (mut batches, mut taken) = (Vec::new(), 0);
             while taken < bytes.min(REQUEST_BYTES)
                 && let Some(fetched) = cursor.next(end)?
@@ -189,8 +198,7 @@ impl Node {
 
     /// Who decides on a partition.
     fn raft_of(&self, partition: &Partition) -> Option<&Raft> {
-        let shard = shard_of(partition.name().topic.as_str(), partition.log().place(), self.rafts().len());
-        self.rafts().get(shard as usize)
+        self.rafts().get(partition.replicated()?.shard as usize)
     }
 
     /// Whether this node hears of what is decided on a partition.
@@ -205,10 +213,9 @@ impl Node {
             && timeout(TRY, raft.ensure_linearizable()).await.is_ok_and(|asked| asked.is_ok())
     }
 
-    fn tell<T>(&self, at: RawPlace, answer: impl FnOnce(&Partition) -> Result<T>) -> Result<Told<T>, Fault> {
-        let partition = self.partition_for_visitors(at).map_err(refused)?;
-        let answer = answer(&partition).map_err(refused)?;
-        let log = partition.log();
+    fn tell<T>(&self, at: RawPlace, answer: impl FnOnce(&Arc<Log>) -> Result<T>) -> Result<Told<T>, Fault> {
+        let (_, log) = self.served(at)?;
+        let answer = answer(&log).map_err(refused)?;
         Ok(Told { log: log.start()..log.end(), answer })
     }
 }

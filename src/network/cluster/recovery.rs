@@ -9,6 +9,7 @@
 //! - what the node's log has counts, decided or not.
 //! - where another shard counts on entries of the first one that are lost here, empty ones stand in their place: nothing
 //!   would ever come of what waits for them.
+//! - of a shard that the node has no replica of, the records are lost: its partitions go on empty.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,6 +55,11 @@ pub(crate) fn recover(home: &Home, known: Option<Identity>, lost: &str, cluster:
 pub(crate) fn stand_alone(home: &Home, wal: &Wal, identity: &Identity, settings: &Cluster) -> Result<()> {
     let node = identity.node;
     for shard in 0..identity.shards {
+        if identity.remote.contains(&shard) {
+            let mut checkpoint = Checkpoint::read(home, shard)?;
+            checkpoint.partitions.iter_mut().for_each(|point| point.start = point.end);
+            checkpoint.write(home, shard)?;
+        }
         let last = last_of(home, wal, shard)?;
         let term = last.map(|last| last.leader_id.term).max(wal.vote(shard).map(|vote| vote.leader_id.term));
         // Others may have been elected since that this node has not heard of, and entries of other shards may name them.

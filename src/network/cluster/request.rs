@@ -1,6 +1,9 @@
 //! What nodes ask each other, in postcard: as in [`command`](crate::network::raft::command), variants and fields are
 //! only ever added at the end.
 
+use std::ops::Range;
+use std::time::Duration;
+
 use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use serde::de::DeserializeOwned;
@@ -14,6 +17,9 @@ use crate::network::raft::checkpoint::Checkpoint;
 use crate::network::raft::command::{Command, Decided, Item, RawPlace};
 use crate::network::raft::{LogId, NodeId, ShardId, Types, Vote};
 use crate::types::Offset;
+
+/// How long one try of having something decided may take, before the leader is looked for anew.
+pub(crate) const TRY: Duration = Duration::from_secs(2);
 
 /// One node's question to another. What it answers stands beside it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -83,6 +89,14 @@ pub(crate) enum Request {
     Inquire(Inquiry),
     /// What was the last that a shard has decided by now? Most nodes are asked. `Result<u64, Fault>`.
     Last(ShardId),
+    /// How is this replica? `Option<Outline>`, with offsets.
+    Outline(Replica),
+    /// How does a named producer stand in a partition? Its leader says. `Result<Result<Standing, i16>, Fault>`.
+    Standing {
+        place: RawPlace,
+        ids: Vec<i64>,
+        epoch: i16,
+    },
 }
 
 impl Request {
@@ -98,6 +112,40 @@ impl Request {
 pub(crate) struct Replica {
     pub(crate) shard: ShardId,
     pub(crate) node: NodeId,
+}
+
+/// A shard as one node's replica knows it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Outline {
+    /// Who says so.
+    pub(crate) node: NodeId,
+    pub(crate) leader: Option<NodeId>,
+    pub(crate) term: u64,
+    pub(crate) voters: Vec<NodeId>,
+    pub(crate) learners: Vec<NodeId>,
+    /// No change of those is under way.
+    pub(crate) is_settled: bool,
+    pub(crate) applied: Option<LogId>,
+    /// The node serves the shard's records, and lacks none up to there.
+    pub(crate) is_complete: bool,
+    /// From where to where its partitions go, if that was asked for.
+    pub(crate) offsets: Vec<(RawPlace, Range<Offset>)>,
+}
+
+impl Outline {
+    /// Whether a node has a replica.
+    pub(crate) fn has(&self, node: NodeId) -> bool {
+        self.voters.contains(&node) || self.learners.contains(&node)
+    }
+
+    /// Whether it is the leader who says so.
+    pub(crate) fn is_leaders(&self) -> bool {
+        self.leader == Some(self.node)
+    }
+
+    pub(crate) fn applied_index(&self) -> u64 {
+        self.applied.map_or(0, |applied| applied.index)
+    }
 }
 
 /// What a node says of itself before it belongs to anything.

@@ -45,6 +45,11 @@ impl Rules {
         self.on_people.iter().any(|ledger| ledger.is_begun())
     }
 
+    /// Whether there may be something to [catch up](Self::catch_up) with. It waits for nothing.
+    pub(crate) fn have_news(&self) -> bool {
+        self.on_people.iter().chain([&self.quotas]).any(|ledger| ledger.is_begun())
+    }
+
     /// Has hold here what this node has in its log.
     ///
     /// # Errors

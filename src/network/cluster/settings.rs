@@ -23,6 +23,8 @@ pub struct Cluster {
     pub(crate) expect: u32,
     /// How many groups decide; one for each founder, two at least, unless told otherwise.
     pub(crate) shards: Option<u32>,
+    /// How many members vote in a shard, and have its records.
+    pub(crate) replication_factor: u32,
     /// How long somebody waits for a majority at most.
     pub(crate) patience: Duration,
     pub(crate) log_segment_bytes: u64,
@@ -44,6 +46,7 @@ impl Cluster {
             seeds: Vec::new(),
             expect: 1,
             shards: None,
+            replication_factor: 5,
             patience: Duration::from_secs(30),
             log_segment_bytes: SEGMENT_BYTES_DEFAULT,
             rules_max_age: Duration::from_secs(30),
@@ -79,6 +82,25 @@ impl Cluster {
     /// shard at the same time shares its syncs.
     pub fn shards(mut self, shards: u32) -> Self {
         self.shards = Some(shards);
+        self
+    }
+
+    /// How many members have each shard and vote in it, where there are as many: 3, of which one may be lost, or 5, of which
+    /// two may. Members beyond that number make the cluster larger: each has a part of the [shards](Self::shards), and reads
+    /// the rest from the others. Give all founders the same; it is decided then, and stays. Default: 5.
+    ///
+    /// ```
+    /// use headwater::{Broker, Cluster};
+    /// let open = |factor| {
+    ///     let cluster = Cluster::new("a", "127.0.0.1:0").shards(12).replication_factor(factor).insecure();
+    ///     Broker::builder().in_memory().cluster(cluster).open()
+    /// };
+    /// assert!(open(3).is_ok());
+    /// assert_eq!(open(4).unwrap_err().kind(), "invalid_config"); // no safer than 3
+    /// ```
+    #[doc(alias = "default.replication.factor")]
+    pub fn replication_factor(mut self, replicas: u32) -> Self {
+        self.replication_factor = replicas;
         self
     }
 
@@ -153,6 +175,9 @@ impl Cluster {
         if self.rules_max_age < RULES_AGE_MIN {
             let (value, limit) = (format!("{:?}", self.rules_max_age), "at least 2 seconds are allowed".into());
             return Err(Error::InvalidConfig { setting: "rules_max_age", value, limit });
+        }
+        if ![3, 5].contains(&self.replication_factor) {
+            return refuse("replication_factor", self.replication_factor, "3 and 5 are allowed".into());
         }
         let known = self.founders().len();
         if self.expect as usize != known {

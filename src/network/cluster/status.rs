@@ -6,9 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::network::cluster::node::Node;
-use crate::network::cluster::proposals::shard_of;
+use crate::network::cluster::request::Outline;
 use crate::network::raft::NodeId;
 use crate::network::raft::checkpoint::Member;
+use crate::network::raft::placement::shard_of;
 use crate::topic::Topic;
 use crate::types::PartitionId;
 
@@ -57,6 +58,11 @@ pub struct ShardStatus {
     pub voters: Vec<u64>,
     /// These have a copy, and no vote.
     pub learners: Vec<u64>,
+    /// Those that are to vote, the one that is to lead first. They are others than `voters` while the shard moves.
+    pub preferred: Vec<u64>,
+    /// This node has the shard's records. Else it is fetching them, or has no part in the shard: then `last` and `applied`
+    /// stand still.
+    pub is_local: bool,
     /// The last decision that this node has heard of.
     pub last: u64,
     /// The last that it has done.
@@ -91,15 +97,17 @@ impl ClusterStatus {
     pub(crate) fn of(node: &Node) -> Self {
         let members = node.members();
         let member = |(id, Member { name, address, is_leaving, .. })| MemberStatus { id, name, address, is_leaving };
-        let shards = node.rafts().iter().map(|raft| {
+        let shards = (0..).zip(node.rafts()).map(|(shard, raft)| {
             let metrics = raft.metrics().borrow().clone();
-            let membership = metrics.membership_config.membership();
+            let Outline { leader, term, voters, learners, .. } = node.outline(shard);
             let reached = metrics.replication.clone().unwrap_or_default().into_iter();
             ShardStatus {
-                leader: metrics.current_leader,
-                term: metrics.current_term,
-                voters: membership.voter_ids().collect(),
-                learners: membership.learner_ids().collect(),
+                leader,
+                term,
+                voters,
+                learners,
+                preferred: node.taken_up().ledgers[0].voters_for(shard),
+                is_local: node.is_complete(shard),
                 last: metrics.last_log_index.unwrap_or(0),
                 applied: metrics.last_applied.map_or(0, |applied| applied.index),
                 reached: reached.map(|(node, last)| (node, last.map_or(0, |last| last.index))).collect(),

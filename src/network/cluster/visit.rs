@@ -13,9 +13,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::config::Start;
-use crate::network::cluster::proposals::shard_of;
 use crate::network::raft::checkpoint::Listed;
 use crate::network::raft::command::{Item, RawPlace, place};
+use crate::network::raft::placement::shard_of;
 use crate::network::raft::{NodeId, ShardId};
 use crate::types::{Offset, TopicId};
 

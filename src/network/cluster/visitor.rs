@@ -13,10 +13,10 @@ use crate::group::inquiry::{Findings, Inquiry};
 use crate::group::post::{Carrier, Post};
 use crate::meta::Entry;
 use crate::network::cluster::crew::{self, Crew};
-use crate::network::cluster::guide::{Guide, HOLD};
-use crate::network::cluster::node::TRY;
-use crate::network::cluster::proposals::{Asked, tell_all};
-use crate::network::cluster::request::{Fault, Proposed, Request, decode};
+use crate::network::cluster::guide::Guide;
+use crate::network::cluster::proposals::{Asked, Locality, tell_all};
+use crate::network::cluster::request::{Fault, Proposed, Request, TRY, decode};
+use crate::network::cluster::routes::{HOLD, Known, READ_AHEAD_DEFAULT, Routes};
 use crate::network::cluster::visit::{ITEMS_MAX, Seen, View, Visit};
 use crate::network::peer::net::Sockets;
 use crate::network::peer::{Failure, Hello, Lane, PeerSecurity, Peers};
@@ -36,7 +36,6 @@ use crate::types::{TopicId, TopicName};
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long a closing broker waits for its threads.
 const END_WAIT: Duration = Duration::from_secs(1);
-const READ_AHEAD_DEFAULT: u32 = 1 << 20;
 const READ_AHEAD_MAX: u32 = 64 << 20;
 
 impl Broker {
@@ -142,7 +141,7 @@ impl VisitorBuilder {
         let visitor = runtime.block_on(async {
             let peers = Peers::new(Arc::new(Sockets), Hello { cluster: 0, node: Hello::VISITOR }, security);
             let fs = Arc::clone(&broker.registry().home().fs);
-            Visitor::start(&broker, Guide::new(fs, peers, seeds, patience, read_ahead as usize)).await
+            Visitor::start(&broker, Guide::new(fs, Routes::new(peers, seeds, patience, read_ahead as usize))).await
         })?;
         visitor.crew.own(runtime);
         let visitor = broker.attached(|| visitor);
@@ -172,7 +171,7 @@ impl Visitor {
         let (mirror, mut seen) = (Mirror::new(&guide, broker.registry()), None);
         let shards = mirror.begin(&mut seen).await?;
         let places = || Arc::new(Places::new(&Checkpoint::default()));
-        guide.proposals().open((0..shards).map(|_| places()));
+        guide.proposals().open((0..shards).map(|_| (places(), Locality::Remote)));
         let crew = Crew::new();
         crew.spawn(Arc::clone(&mirror).follow(seen));
         (0..shards).for_each(|shard| crew.spawn(Arc::clone(&mirror).propose(shard)));
@@ -251,7 +250,7 @@ impl Mirror {
     async fn begin(&self, seen: &mut Option<Seen>) -> Result<u32> {
         let late = Instant::now() + self.guide.proposals().patience();
         loop {
-            for address in self.guide.nodes(0) {
+            for address in self.guide.routes.nodes(0) {
                 let left = late.saturating_duration_since(Instant::now());
                 match self.look(&address, seen, 0, Duration::ZERO, left.min(TRY)).await? {
                     Some(shards) if shards > 0 => return Ok(shards),
@@ -259,7 +258,7 @@ impl Mirror {
                 }
             }
             if Instant::now() >= late {
-                return Err(self.guide.unreached());
+                return Err(self.guide.routes.unreached());
             }
             sleep(PAUSE).await;
         }
@@ -279,7 +278,7 @@ impl Mirror {
         patience: Duration,
     ) -> Result<Option<u32>> {
         let request = Request::Visit(Visit::Look { seen: *seen, after, hold_ms: hold.as_millis() as u32 });
-        let answer = match self.guide.call(address, Lane::News, &request, hold + patience).await {
+        let answer = match self.guide.routes.call(address, Lane::News, &request, hold + patience).await {
             Err(error) if matches!(error.source, Failure::Refused(_)) => {
                 return Err(Error::Unsupported { what: error.to_string() });
             }
@@ -296,7 +295,8 @@ impl Mirror {
 
     /// Shows what a node has. Whether that could be done. One task does it, with no lock held: others are told.
     fn show(&self, view: View) -> bool {
-        self.guide.note(&view);
+        let members = view.members.into_iter().collect();
+        self.guide.routes.note(Known { cluster: view.cluster, members, leaders: view.leaders });
         if let Some(topics) = view.topics {
             let entry = |Listed { name, id, config: settings }: Listed| -> Result<_> {
                 Ok((TopicName::new(&name)?, Entry { id: TopicId(id), config: config(&settings)? }))
@@ -315,7 +315,7 @@ impl Mirror {
     async fn follow(self: Arc<Self>, mut seen: Option<Seen>) {
         let mut wanted = self.wanted.subscribe();
         for turn in 0.. {
-            let nodes = self.guide.nodes(0);
+            let nodes = self.guide.routes.nodes(0);
             let address = &nodes[turn % nodes.len()];
             loop {
                 let after = *wanted.borrow_and_update();
@@ -324,7 +324,7 @@ impl Mirror {
                     biased;
                     looked = self.look(address, &mut seen, after, hold, 2 * TRY) => matches!(looked, Ok(Some(_))),
                     _ = wanted.changed() => true,
-                    () = self.guide.until_doubt() => false,
+                    () = self.guide.routes.until_doubt() => false,
                 };
                 if !goes_on {
                     break;
@@ -359,7 +359,7 @@ impl Mirror {
             Err(Fault::NotLeader(_) | Fault::NotReady) => None,
         };
         let late = asked[0].since + guide.proposals().patience();
-        let decided = guide.ask_around(shard, &request, 2 * TRY, late, accept).await;
+        let decided = guide.routes.ask_around(shard, &request, 2 * TRY, late, accept).await;
         let (index, decided) = decided.map_err(|_| guide.proposals().late())??;
         if shard == 0 && asked.iter().any(Asked::is_change) {
             // What was changed is to be found changed here. Who is late finds it so a little later.
@@ -383,12 +383,13 @@ mod tests {
     use crate::config::Start;
     use crate::log::remote::Told;
     use crate::log::writer::Appending;
-    use crate::network::cluster::proposals::{Proposals, shard_of};
+    use crate::network::cluster::proposals::Proposals;
     use crate::network::cluster::request::{Replica, encode};
     use crate::network::cluster::settings::Cluster;
     use crate::network::cluster::visit::Portion;
     use crate::network::raft::Vote;
     use crate::network::raft::command::Refusal;
+    use crate::network::raft::placement::shard_of;
     use crate::record::Record;
     use crate::topic::Topic;
     use crate::types::Timestamp;
@@ -523,8 +524,8 @@ mod tests {
 
     #[test]
     fn a_new_topic_is_decided_alone_so_that_its_refusal_is_nobody_elses() {
-        let proposals = Proposals::new(Duration::from_secs(30));
-        proposals.open([Arc::new(Places::new(&Checkpoint::default()))]);
+        let proposals = Proposals::new(Routes::nowhere());
+        proposals.open([(Arc::new(Places::new(&Checkpoint::default())), Locality::Remote)]);
         let others = || Item::Delete { name: "old".into(), id: 5 };
         for item in [others(), others(), Item::Create { name: "new".into(), id: 6, config: Vec::new() }, others()] {
             drop(proposals.ask(0, item));

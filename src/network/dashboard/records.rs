@@ -4,6 +4,7 @@
 //! segment. What did not fit is asked for next.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -18,6 +19,7 @@ use crate::network::dashboard::question::{Question, refused};
 use crate::network::http::Page;
 use crate::quota::Measure;
 use crate::record::RecordView;
+use crate::time::Deadline;
 use crate::topic::Topic;
 use crate::types::{Offset, PartitionId, Timestamp};
 
@@ -167,12 +169,23 @@ impl Reader {
         log.offset_of(Start::Timestamp(time), Visibility::Committed)
     }
 
+    /// Fetches once. Records that only other nodes have are waited for.
+    fn fetch(&self, fetcher: &mut Fetcher) -> Result<()> {
+        const PATIENCE: Duration = Duration::from_secs(2);
+        let partition = self.topic.partition(self.partition)?;
+        if !fetcher.fetch()? && partition.log().remote().is_some() {
+            partition.news(Visibility::Committed).wait(Deadline::after(PATIENCE), || fetcher.has_news().then_some(()));
+            fetcher.fetch()?;
+        }
+        Ok(())
+    }
+
     /// The record with the offset that was asked for.
     fn one<T>(&self, question: &Question<'_>, see: impl Fn(&RecordView<'_>) -> T) -> Result<T> {
         let offset: Offset = question.number("offset")?.ok_or_else(|| refused("offset", "nothing", "say which"))?;
         let mut fetcher = Fetcher::new(Visibility::Committed, Limits { records: 1, bytes: READ_MAX });
         fetcher.assign(&self.topic, self.partition, offset)?;
-        fetcher.fetch()?;
+        self.fetch(&mut fetcher)?;
         let found = fetcher.record(0).map(|(record, ..)| record).filter(|record| record.offset() == offset);
         found.map(|record| see(&record)).ok_or_else(|| Error::OffsetOutOfRange {
             partition: crate::types::TopicPartition { topic: self.topic.name().clone(), partition: self.partition },
@@ -191,8 +204,8 @@ impl Reader {
         if range.is_empty() {
             return Ok(read);
         }
-        match fetcher.fetch() {
-            Ok(_) => {}
+        match self.fetch(&mut fetcher) {
+            Ok(()) => {}
             // Said, and passed over by whoever reads on.
             Err(Error::Damaged(damage)) if damage.to > range.start => {
                 return Ok(Read { damage: vec![damage.to_string()], to: damage.to.min(range.end), ..read });

@@ -485,7 +485,7 @@ impl Book {
         self.change(broker, claim, |producer| {
             for partition in partitions {
                 let log = partition.log();
-                producer.partitions.entry(log.place()).or_insert_with(|| log.end());
+                producer.partitions.entry(log.place()).or_insert_with(|| log.known_end());
             }
         })?;
         if replicated.is_empty() { Ok(()) } else { self.admit(claim, &replicated) }

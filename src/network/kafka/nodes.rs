@@ -21,6 +21,8 @@ pub(crate) trait Nodes: Send + Sync + fmt::Debug {
     fn seat(&self) -> Option<Seat>;
     /// The members that clients can reach, by their ids.
     fn all(&self) -> Vec<Node>;
+    /// How many nodes have a partition, where there are as many.
+    fn replication_factor(&self) -> u32;
     /// Which shard decides on a partition of a topic that is not the broker's own.
     fn shard_of(&self, place: Place) -> u32;
     /// Who leads a shard, and who has it.

@@ -177,6 +177,11 @@ impl Session {
         all
     }
 
+    /// How many nodes have each partition.
+    pub(crate) fn replicas(&self) -> usize {
+        self.served.nodes.as_ref().map_or(1, |nodes| self.nodes().len().min(nodes.replication_factor() as usize))
+    }
+
     /// The node that coordinates groups and transactions, and is the controller; `None` while one is being elected.
     pub(crate) fn coordinator(&self) -> Option<i32> {
         self.served.nodes.as_ref().map_or(Some(NODE_ID), |nodes| nodes.leadership(FIRST_SHARD).leader)

@@ -51,7 +51,7 @@ pub(super) async fn create_topics(
                 name,
                 topic_id: id.0.to_be_bytes(),
                 num_partitions: i32::try_from(config.partitions).unwrap_or(i32::MAX),
-                replication_factor: i16::try_from(session.nodes().len()).unwrap_or(i16::MAX),
+                replication_factor: i16::try_from(session.replicas()).unwrap_or(i16::MAX),
                 configs: Some(configs::created(&config)),
                 ..Default::default()
             },
@@ -127,14 +127,15 @@ fn check_count(count: i32) -> Result<u32, Refused> {
     allowed.ok_or_else(|| Refused::new(error_code::INVALID_PARTITIONS, message()))
 }
 
-/// Each node has everything: whoever asks for fewer replicas gets more. Suites and tools that were written for a cluster
+/// All topics have as many replicas: whoever asks for fewer gets more. Suites and tools that were written for a cluster
 /// ask for three by habit: the port can be told to take that for as many as there are.
 fn check_replicas(session: &Session, factor: i16) -> Result<(), Refused> {
-    let nodes = session.nodes().len();
+    let (nodes, replicas) = (session.nodes().len(), session.replicas());
     let message = match factor {
         -1 | 1 => return Ok(()),
         ..=0 => "Replication factor was set to an invalid non-positive value.".into(),
-        _ if session.limits().any_replication_factor || factor.unsigned_abs() as usize <= nodes => return Ok(()),
+        _ if session.limits().any_replication_factor || factor.unsigned_abs() as usize <= replicas => return Ok(()),
+        _ if replicas < nodes => format!("This cluster keeps {replicas} replicas of each partition, not {factor}."),
         _ => format!(
             "Unable to replicate the partition {factor} time(s): The target replication factor of {factor} cannot be \
              reached because only {nodes} broker(s) are registered."

@@ -14,13 +14,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
 use crate::network::raft::command::{Decided, RawPlace, Settings};
+use crate::network::raft::placement::Placement;
 use crate::network::raft::{LogId, Membership, NodeId, ShardId};
 use crate::producer_state::snapshot::replace_file;
 use crate::replication::ReplicaPoint;
 use crate::topic::Home;
 use crate::types::Offset;
 
-const MAGIC: &[u8; 8] = b"HWSHARD\x01"; // F-28: the last byte is the version
+const MAGIC: &[u8; 8] = b"HWSHARD\x02"; // F-28: the last byte is the version
 const HEADER_LEN: usize = 12;
 
 /// The state of a shard but for the records.
@@ -42,6 +43,8 @@ pub(crate) struct Checkpoint {
     pub(crate) members: Members,
     /// The last command of visitors, and what came of it: who has come last stands last.
     pub(crate) visitors: Visitors,
+    /// In the first shard.
+    pub(crate) placement: Placement,
 }
 
 /// What visitors have last asked for. They are many, and come and go: the last thousand are known.
@@ -151,14 +154,16 @@ impl Checkpoint {
         if magic[..7] != MAGIC[..7] {
             return Err(refuse("it is no checkpoint of a shard"));
         }
-        if magic != MAGIC {
+        if !(1..=MAGIC[7]).contains(&magic[7]) {
             let (found, supported) = (u32::from(magic[7]), u32::from(MAGIC[7]));
             return Err(Error::UnsupportedVersion { path, found, supported });
         }
         if crc != crc32fast::hash(body).to_le_bytes() {
             return Err(refuse("its checksum does not hold"));
         }
-        postcard::from_bytes(body).map_err(|_| refuse("it is not readable"))
+        // Version 1 ends before the placement.
+        let no_placement: &[u8] = if magic == MAGIC { &[] } else { &[0, 0] };
+        postcard::from_bytes(&[body, no_placement].concat()).map_err(|_| refuse("it is not readable"))
     }
 
     /// Writes it in place of the one before, durably.
@@ -201,6 +206,17 @@ mod tests {
     }
 
     #[test]
+    fn a_checkpoint_of_version_1_is_one_without_a_placement() {
+        let broker = Broker::in_memory().expect("opened");
+        let (home, body) = (broker.registry().home(), [0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0]);
+        let dir = home.dir.join("cluster");
+        home.make_dir(&dir).expect("made");
+        let bytes = [&b"HWSHARD\x01"[..], &crc32fast::hash(&body).to_le_bytes(), &body].concat();
+        replace_file(&*home.fs, &dir, "new", &path(home, 1), &bytes).expect("written");
+        assert_eq!(Checkpoint::read(home, 1).expect("read"), Checkpoint { after: 3, ..Checkpoint::default() });
+    }
+
+    #[test]
     fn a_checkpoint_is_read_as_it_was_written_and_no_changed_byte_makes_another() {
         let broker = Broker::in_memory().expect("opened");
         let home = broker.registry().home();
@@ -214,7 +230,7 @@ mod tests {
         let path = path(home, 7);
         let bytes = home.fs.read(&path).expect("read");
         let (head, body) = bytes.split_at(12);
-        assert_eq!(head, [&b"HWSHARD\x01"[..], &crc32fast::hash(body).to_le_bytes()].concat());
+        assert_eq!(head, [&b"HWSHARD\x02"[..], &crc32fast::hash(body).to_le_bytes()].concat());
         for at in 0..bytes.len() {
             let file = home.fs.open(&path).expect("opened");
             file.write_at(&[bytes[at] ^ 1], at as u64).expect("written");

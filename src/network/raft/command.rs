@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
 use crate::network::raft::NodeId;
+use crate::network::raft::placement::Placement;
 use crate::replication::{Change, Place};
 use crate::types::{InvalidName, Offset, TopicId, TopicName, TopicPartition};
 
@@ -121,6 +122,8 @@ pub(crate) enum Item {
         epoch: i16,
         coordinator: i32,
     },
+    /// Says where the shards are to be. Gives 1.
+    Place(Placement),
 }
 
 /// A topic's id, and a partition of it.
@@ -180,7 +183,8 @@ pub(crate) enum Refusal {
     },
 }
 
-fn raw((topic, partition): Place) -> RawPlace {
+/// A place, as it is written.
+pub(crate) fn raw((topic, partition): Place) -> RawPlace {
     (topic.0, partition)
 }
 
@@ -212,9 +216,10 @@ impl Item {
     /// The partition that must be here with all that was done to it before.
     pub(crate) fn needs(&self) -> Option<Place> {
         match self {
-            Self::Append { place: at, .. } | Self::RaiseEpoch { place: at, .. } | Self::Admit { place: at, .. } => {
-                Some(place(*at))
-            }
+            Self::Append { place: at, .. }
+            | Self::Trim { place: at, .. }
+            | Self::RaiseEpoch { place: at, .. }
+            | Self::Admit { place: at, .. } => Some(place(*at)),
             _ => None,
         }
     }

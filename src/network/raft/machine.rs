@@ -5,35 +5,44 @@
 //! - M-2: what was asked for once is done once, however often it was decided.
 //! - M-3: what one node alone could not do ends its part in the shard. Others have done it, so it must not go on
 //!   without. For space it waits.
+//! - M-4: nothing is done to a partition before it has all records up to the state. What is missing, since it was lost or
+//!   [discarded](Ledger::discard), is fetched from other replicas first.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use openraft::storage::{RaftStateMachine, Snapshot};
 use openraft::{AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, SnapshotMeta, StorageIOError};
+use tokio::sync::{RwLock, RwLockReadGuard};
 
 use crate::config::{TopicConfig, Want};
 use crate::error::{Error, Result};
+use crate::log::Log;
 use crate::log::writer::Appending;
 use crate::network::peer::net::BoxFuture;
 use crate::network::raft::checkpoint::{Answered, Checkpoint, Listed, Member, Members, Point, Visitors};
 use crate::network::raft::command::{self, Command, Decided, Item, Origin, Refusal, place};
+use crate::network::raft::placement::Placement;
 use crate::network::raft::progress::Progress;
 use crate::network::raft::runtime::{Space, blocking};
 use crate::network::raft::{Entry, LogId, Membership, NodeId, ShardId, StorageError, Types};
 use crate::partition::Partition;
 use crate::registry::Registry;
-use crate::replication::{Change, Place, Replica, ReplicaPoint};
+use crate::replication::{Change, Place, ReplicaPoint};
 use crate::sync::plain::Mutex;
 use crate::time::Clock;
 use crate::types::{Offset, Timestamp, TopicId, TopicName};
 
+/// How long to wait where nobody has what is missing.
+const SUPPLY_PAUSE: Duration = Duration::from_millis(500);
+
 /// Where a replica gets what it has lost.
 pub(crate) trait Supplier: Send + Sync {
-    /// Has a partition here go up to `end` at least, with what other replicas have there.
-    fn supply(&self, partition: Arc<Partition>, place: Place, end: Offset) -> BoxFuture<'_, Result<()>>;
+    /// Has a partition here go up to `end` at least, with what other replicas have there. Whether one had it.
+    fn supply(&self, partition: Arc<Partition>, place: Place, end: Offset) -> BoxFuture<'_, bool>;
 }
 
 /// What a node knows of a shard beside its log.
@@ -54,6 +63,12 @@ pub(crate) struct Ledger {
     supplier: OnceLock<Weak<dyn Supplier>>,
     /// Who belongs to the cluster, in the first shard. Guards only itself: heartbeats ask, and wait for no entry.
     members: Mutex<Members>,
+    /// Where the shards are to be, in the first shard. Guards only itself.
+    placement: Mutex<Placement>,
+    /// Shared by those who write to the partitions; nothing is discarded under them.
+    writing: RwLock<()>,
+    /// Partitions of the state that may lack records (M-4). Guards only itself.
+    unchecked: Mutex<BTreeSet<Place>>,
     space: Space,
 }
 
@@ -82,10 +97,14 @@ impl Places {
         Self { clock: Clock::manual(Timestamp(checkpoint.now)), points: Mutex::new(points) }
     }
 
-    /// How a partition goes on.
-    pub(crate) fn replica(&self, shard: ShardId, place: Place) -> Replica {
-        let point = self.points.lock().get(&place).cloned().unwrap_or_default();
-        Replica { shard, clock: self.clock.clone(), point, remote: None }
+    /// Stands at the time of what is being done.
+    pub(crate) fn clock(&self) -> &Clock {
+        &self.clock
+    }
+
+    /// Where a partition goes on.
+    pub(crate) fn point(&self, place: Place) -> ReplicaPoint {
+        self.points.lock().get(&place).cloned().unwrap_or_default()
     }
 }
 
@@ -97,7 +116,8 @@ impl Ledger {
     pub(crate) fn open(registry: &Arc<Registry>, shard: ShardId, listed: Option<&Arc<Progress>>) -> Result<Arc<Self>> {
         let checkpoint = Checkpoint::read(registry.home(), shard)?;
         let (places, index) = (Arc::new(Places::new(&checkpoint)), checkpoint.index());
-        let Checkpoint { applied, membership, after, answered, members, visitors, .. } = checkpoint;
+        let Checkpoint { applied, membership, after, answered, members, visitors, placement, .. } = checkpoint;
+        let unchecked = Mutex::new(places.points.lock().keys().copied().collect());
         let (progress, noted) = (Arc::new(Progress::new(index)), Arc::new(Progress::new(index)));
         let (open, buffer) = Default::default();
         let state = Mutex::new(State { applied, membership, after, answered, visitors, open, buffer });
@@ -113,6 +133,9 @@ impl Ledger {
             noting: Mutex::default(),
             state,
             members,
+            placement: Mutex::new(placement),
+            writing: RwLock::default(),
+            unchecked,
             supplier: OnceLock::new(),
             space: Space::default(),
         }))
@@ -153,9 +176,25 @@ impl Ledger {
         self.members.lock().clone()
     }
 
+    /// Where the shards are to be; known to the first shard.
+    pub(crate) fn placement(&self) -> Placement {
+        self.placement.lock().clone()
+    }
+
+    /// The same of one of them.
+    pub(crate) fn voters_for(&self, shard: ShardId) -> Vec<NodeId> {
+        self.placement.lock().of(shard).to_vec()
+    }
+
     /// Where a member can be reached by its peers; known to the first shard.
     pub(crate) fn address_of(&self, node: NodeId) -> Option<String> {
         self.members.lock().all.get(&node).map(|member| member.address.clone())
+    }
+
+    /// Does something while nothing is applied.
+    pub(crate) fn between_entries(&self, work: impl FnOnce()) {
+        let _state = self.state.lock();
+        work();
     }
 
     /// Does what an entry says.
@@ -180,9 +219,11 @@ impl Ledger {
         }
         // M-1.
         self.places.clock.jump(self.places.clock.now().max(Timestamp(at)));
-        for item in &items {
-            if let Some(at) = item.needs() {
-                self.complete(at).await?;
+        let _writing = self.writing().await;
+        for at in items.iter().filter_map(Item::needs) {
+            while !self.complete(at).await? {
+                // The others may go on, and this node waits for one that has it.
+                tokio::time::sleep(SUPPLY_PAUSE).await;
             }
         }
         let mut results = Vec::with_capacity(items.len());
@@ -205,27 +246,98 @@ impl Ledger {
         Ok(decided)
     }
 
-    /// Has a partition opened that this node needs next, and what it has lost made good.
-    async fn complete(&self, at: Place) -> Result<()> {
+    /// Opens a partition, and fetches what it lacks (M-4). Whether somebody had that.
+    async fn complete(&self, at: Place) -> Result<bool> {
         if self.state.lock().open.contains_key(&at) {
-            return Ok(());
+            return Ok(true);
         }
-        let partition = match self.space.until_there(|| self.registry.partition(at)).await {
+        let completing = async {
+            let partition = self.space.until_there(|| self.registry.partition(at)).await?;
+            let (log, ReplicaPoint { start, end, .. }) = (partition.local_log(), self.places.point(at));
+            if start >= end {
+                let nothing = || Appending { bytes: &mut [], count: 0, max_timestamp: Timestamp(0) };
+                self.space.until_there(|| partition.copy(end..end, nothing())).await?;
+            } else if log.end() < end {
+                let supplier = self.supplier.get().and_then(Weak::upgrade);
+                let supplier = supplier.ok_or(Error::Closed { what: "the cluster" })?;
+                if !supplier.supply(Arc::clone(&partition), at, end).await {
+                    return Ok(false);
+                }
+            }
+            let take_up = || {
+                let mut state = self.state.lock();
+                Ok(state.open.contains_key(&at) || self.take_up(&mut state, at, &partition)?)
+            };
+            self.space.until_there(take_up).await
+        };
+        match completing.await {
             // One that is not there is refused when something is appended to it.
             Err(Error::UnknownTopic { .. } | Error::TopicDeleted { .. } | Error::UnknownPartition { .. }) => {
-                return Ok(());
+                self.unchecked.lock().remove(&at);
+                Ok(true)
             }
-            opened => opened?,
-        };
-        let point = self.places.replica(self.shard, at).point;
-        if partition.log().end() < point.end {
-            let supplier = self.supplier.get().and_then(Weak::upgrade);
-            let supplier = supplier.ok_or(Error::Closed { what: "the cluster" })?;
-            supplier.supply(Arc::clone(&partition), at, point.end).await?;
-            partition.go_back(&point)?;
+            completed => completed,
         }
-        self.state.lock().open.insert(at, partition);
+    }
+
+    /// Has a partition go on from its point, if it has the records up to there. Whether it has.
+    fn take_up(&self, state: &mut State, at: Place, partition: &Arc<Partition>) -> Result<bool> {
+        let (log, point) = (partition.local_log(), self.places.point(at));
+        if log.end() < point.end {
+            state.open.remove(&at);
+            self.unchecked.lock().insert(at);
+            return Ok(false);
+        }
+        log.sync_here(point.end)?;
+        partition.go_back(&point)?;
+        state.open.insert(at, Arc::clone(partition));
+        self.unchecked.lock().remove(&at);
+        Ok(true)
+    }
+
+    /// Fetches what any partition lacks, also one to which nobody writes, as far as others have it.
+    ///
+    /// # Errors
+    /// What ends this node's part in the shard (M-3).
+    pub(crate) async fn complete_all(&self) -> Result<()> {
+        let _writing = self.writing().await;
+        let unchecked = self.unchecked.lock().clone();
+        for at in unchecked {
+            self.complete(at).await?;
+        }
         Ok(())
+    }
+
+    /// Whether its partitions are known to have all records up to the state.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.unchecked.lock().is_empty()
+    }
+
+    /// To be held while records are written to its partitions.
+    pub(crate) async fn writing(&self) -> RwLockReadGuard<'_, ()> {
+        self.writing.read().await
+    }
+
+    /// Lets go of the records in its partitions, unless they are being written to; whether it has. The state stays, and so
+    /// do log and vote: to the engine nothing is forgotten.
+    ///
+    /// # Errors
+    /// As [`Partition::discard`].
+    pub(crate) fn discard(&self, partitions: &[Arc<Partition>]) -> Result<bool> {
+        let Ok(_alone) = self.writing.try_write() else { return Ok(false) };
+        let mut state = self.state.lock();
+        for (at, partition) in std::mem::take(&mut state.open) {
+            let point = partition.point();
+            self.places.points.lock().insert(at, point);
+            self.unchecked.lock().insert(at);
+        }
+        for partition in partitions {
+            match partition.discard() {
+                Err(_) if self.registry.home().meta.name_of(partition.log().place().0).is_none() => {}
+                discarded => discarded?,
+            }
+        }
+        Ok(true)
     }
 
     /// Who makes good what is lost here.
@@ -294,12 +406,17 @@ impl Ledger {
             Item::Dismiss { node } => Ok(u64::from(self.members.lock().dismiss(node))),
             Item::Remain { node, name, address } => {
                 self.members.lock().remain(node, name, address);
+                self.placement.lock().voters.fill(vec![node]);
                 Ok(node)
             }
             Item::Announce { node, address, clients } => {
                 let mut members = self.members.lock();
                 let member = members.all.get_mut(&node);
                 Ok(u64::from(member.map(|member| (member.address, member.clients) = (address, clients)).is_some()))
+            }
+            Item::Place(placement) => {
+                *self.placement.lock() = placement;
+                Ok(1)
             }
             _ => unreachable!("it is a change of topics"),
         }
@@ -315,14 +432,14 @@ impl Ledger {
     }
 
     /// The state as it is between two entries, and what of it must be on the disk before it counts.
-    fn capture(&self) -> (Checkpoint, Vec<(Arc<Partition>, Offset)>) {
+    fn capture(&self) -> (Checkpoint, Vec<(Arc<Log>, Offset)>) {
         let state = self.state.lock();
         let topics = self.registry.home().meta.topics();
         let there: BTreeSet<TopicId> = topics.iter().map(|(_, entry)| entry.id).collect();
         let mut points = self.places.points.lock().clone();
         points.extend(state.open.iter().map(|(place, partition)| (*place, partition.point())));
         points.retain(|(topic, _), _| there.contains(topic));
-        let dirty = state.open.iter().filter_map(|(at, open)| Some((Arc::clone(open), points.get(at)?.end))).collect();
+        let dirty = state.open.iter().filter_map(|(at, open)| Some((open.local_log(), points.get(at)?.end))).collect();
         let listed = |(name, entry): &(TopicName, crate::meta::Entry)| Listed {
             name: name.to_string(),
             id: entry.id.0,
@@ -338,6 +455,7 @@ impl Ledger {
             topics: if self.shard == 0 { topics.iter().map(listed).collect() } else { Vec::new() },
             members: self.members(),
             visitors: state.visitors.clone(),
+            placement: self.placement(),
         };
         (checkpoint, dirty)
     }
@@ -348,18 +466,13 @@ impl Ledger {
         self.list(checkpoint)?;
         self.places.clock.jump(Timestamp(checkpoint.now));
         for point in &checkpoint.partitions {
-            let (at, replica) = (place(point.place), point.replica());
-            match self.registry.partition(at) {
-                Ok(partition) => {
-                    partition.log().sync_here(point.end)?;
-                    partition.go_back(&replica)?;
-                    state.open.insert(at, partition);
-                }
-                // The first shard is further here, and has deleted it.
-                Err(Error::UnknownTopic { .. } | Error::TopicDeleted { .. }) => continue,
+            let at = place(point.place);
+            self.places.points.lock().insert(at, point.replica());
+            match self.registry.partition(at).and_then(|partition| self.take_up(&mut state, at, &partition)) {
+                // The first shard may be further here, and have deleted it.
+                Ok(_) | Err(Error::UnknownTopic { .. } | Error::TopicDeleted { .. }) => {}
                 Err(error) => return Err(error),
             }
-            self.places.points.lock().insert(at, replica);
         }
         self.note(checkpoint)?;
         state.applied = checkpoint.applied;
@@ -368,6 +481,7 @@ impl Ledger {
         state.answered = checkpoint.answered.clone();
         state.visitors = checkpoint.visitors.clone();
         *self.members.lock() = checkpoint.members.clone();
+        *self.placement.lock() = checkpoint.placement.clone();
         drop(state);
         self.applied.advance(checkpoint.index());
         Ok(())
@@ -527,14 +641,14 @@ impl RaftStateMachine<Types> for Machine {
 pub(crate) struct Builder {
     ledger: Arc<Ledger>,
     checkpoint: Checkpoint,
-    dirty: Vec<(Arc<Partition>, Offset)>,
+    dirty: Vec<(Arc<Log>, Offset)>,
 }
 
 impl RaftSnapshotBuilder<Types> for Builder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
         let build = || {
-            for (partition, end) in &self.dirty {
-                match partition.log().sync_here(*end) {
+            for (log, end) in &self.dirty {
+                match log.sync_here(*end) {
                     Err(Error::TopicDeleted { .. }) => {}
                     synced => synced?,
                 }

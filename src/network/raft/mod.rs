@@ -6,6 +6,7 @@
 
 pub(crate) mod runtime;
 pub(crate) mod progress;
+pub(crate) mod placement;
 pub(crate) mod command;
 pub(crate) mod wal;
 pub(crate) mod store;

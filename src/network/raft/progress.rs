@@ -14,7 +14,7 @@ pub(crate) struct Progress {
 
 impl Progress {
     pub(crate) fn new(index: u64) -> Self {
-        Self { index: AtomicU64::new(index), news: Notify::new() }
+        Self { index: AtomicU64::new(index), news: Notify::awaited() }
     }
 
     pub(crate) fn index(&self) -> u64 {

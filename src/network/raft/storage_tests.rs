@@ -79,6 +79,7 @@ enum Step {
     /// What is before the last so many is done; beyond the end where there are not as many.
     Purge(ShardId, u64),
     Vote(ShardId),
+    CarryForward(ShardId),
     /// The power goes between two steps.
     PowerCut(u64),
     /// The power goes at this operation of the next step.
@@ -119,6 +120,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (shard(), 0..4_u64).prop_map(|(shard, back)| Step::Cut(shard, back)),
         2 => (shard(), 0..6_u64).prop_map(|(shard, kept)| Step::Purge(shard, kept)),
         1 => shard().prop_map(Step::Vote),
+        2 => shard().prop_map(Step::CarryForward),
         1 => any::<u64>().prop_map(Step::PowerCut),
         1 => (0..12_u64).prop_map(Step::PowerCutAt),
     ]
@@ -162,6 +164,7 @@ fn take(wal: &Wal, shard: ShardId, model: &Model, step: &Step, number: u64) -> (
             after.entries.retain(|entry| entry.log_id.index > index);
             wal.purge(shard, last)
         }
+        Step::CarryForward(_) => wal.carry_forward(shard),
         _ => {
             after.vote = Some(Vote::new(number, 1));
             wal.save_vote(shard, Vote::new(number, 1))
@@ -183,6 +186,7 @@ proptest! {
         for (number, step) in (1..).zip(&steps) {
             let shard = match step {
                 Step::Append(shard, ..) | Step::Cut(shard, _) | Step::Purge(shard, _) | Step::Vote(shard) => *shard,
+                Step::CarryForward(shard) => *shard,
                 Step::PowerCutAt(at) => {
                     let left = AtomicU64::new(*at);
                     // Relaxed: one thread counts.

@@ -47,6 +47,8 @@ enum Note {
     Cut(u64),
     /// Those up to here are done, and let go of.
     Purged(LogId),
+    /// An entry that was noted before lies here now; those behind it still count.
+    Moved(Entry),
 }
 
 /// The log of a node.
@@ -208,6 +210,22 @@ impl Wal {
         self.let_go()
     }
 
+    /// Writes a shard's entries again at the end of the log. A node that has left the shard never hears what became of the
+    /// last ones, and they would keep everything behind them.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append) and [`read`](Self::read).
+    pub(crate) fn carry_forward(&self, shard: ShardId) -> Result<()> {
+        let mut entries = self.read(shard, 0..u64::MAX, usize::MAX)?;
+        let end = {
+            let mut state = self.state.lock();
+            entries.retain(|entry| state.shards[&shard].entries.iter().any(|kept| kept.id == entry.log_id));
+            state.append(entries.into_iter().map(|entry| (shard, Note::Moved(entry))))?
+        };
+        self.log.sync_to(end)?;
+        self.let_go()
+    }
+
     fn note(&self, shard: ShardId, notes: impl IntoIterator<Item = Note>) -> Result<()> {
         let end = self.state.lock().append(notes.into_iter().map(|note| (shard, note)))?;
         self.log.sync_to(end) // W-1
@@ -282,7 +300,7 @@ impl Wal {
         {
             let record = record.map_err(|error| self.log.unreadable(&fetched, error))?;
             return match postcard::from_bytes::<(ShardId, Note)>(record.value.unwrap_or_default()) {
-                Ok((of, Note::Entry(entry))) if of == shard => Ok(entry),
+                Ok((of, Note::Entry(entry) | Note::Moved(entry))) if of == shard => Ok(entry),
                 _ => Err(self.log.malformed(&fetched, "an entry of the cluster's log was expected")),
             };
         }
@@ -299,7 +317,7 @@ impl Wal {
         }
         let state = self.state.lock();
         let keeps = |shard: &Shard| {
-            shard.entries.front().is_some_and(|oldest| !self.log.has_segment_between(self.log.start(), oldest.at))
+            shard.oldest().is_some_and(|oldest| !self.log.has_segment_between(self.log.start(), oldest))
         };
         state.shards.iter().filter(|(_, shard)| keeps(shard)).map(|(id, _)| *id).collect()
     }
@@ -308,7 +326,7 @@ impl Wal {
     fn let_go(&self) -> Result<()> {
         let (oldest, end) = {
             let mut state = self.state.lock();
-            let oldest = state.shards.values().filter_map(|shard| shard.entries.front().map(|kept| kept.at)).min();
+            let oldest = state.shards.values().filter_map(Shard::oldest).min();
             let oldest = oldest.unwrap_or(self.log.end());
             if !self.log.has_segment_between(self.log.start(), oldest) {
                 return Ok(());
@@ -382,6 +400,13 @@ impl Shard {
                 self.entries.push_back(Kept { id, at, entry: Some(entry) });
                 self.forget_some();
             }
+            Note::Moved(Entry { log_id: id, .. }) => {
+                match self.entries.binary_search_by_key(&id.index, |kept| kept.id.index) {
+                    Ok(known) => self.entries[known].at = at,
+                    // The log begins behind its first place.
+                    Err(gap) => self.entries.insert(gap, Kept { id, at, entry: None }),
+                }
+            }
             Note::Cut(index) => self.cut(index),
             Note::Purged(last) => {
                 self.purged = self.purged.max(Some(last));
@@ -391,6 +416,11 @@ impl Shard {
                 }
             }
         }
+    }
+
+    /// The first place in the node's log that it needs.
+    fn oldest(&self) -> Option<Offset> {
+        self.entries.iter().map(|kept| kept.at).min()
     }
 
     /// The place in the node's log behind its entries up to `index`.

@@ -15,6 +15,7 @@ use tokio::time::sleep;
 
 use super::history::{Client, Event, Place, Value};
 use super::turmoil::TurmoilNet;
+use crate::placement::is_placed;
 use crate::random::Random;
 
 const TOPIC: &str = "orders";
@@ -40,6 +41,11 @@ pub(crate) struct World {
 }
 
 impl World {
+    /// Whether there are fewer replicas than hosts, once some have joined.
+    pub(crate) fn shards_move(&self) -> bool {
+        !self.seed.is_multiple_of(2)
+    }
+
     pub(crate) fn note(&self, event: Event) {
         if let Event::Acked(_, (partition, offset)) | Event::Polled(_, (partition, offset), _) = event {
             let mut ends = self.ends.borrow_mut();
@@ -143,7 +149,8 @@ impl Host {
         Cluster::new(self.name, address(self.name))
             .seeds(NAMES[..FOUNDERS].iter().map(|name| address(name)))
             .bootstrap_expect(FOUNDERS as u32)
-            .shards(2)
+            .shards(if self.world.shards_move() { 3 } else { 2 })
+            .replication_factor(if self.world.shards_move() { 3 } else { 5 })
             .request_timeout(Duration::from_secs(10))
             .log_segment_bytes(SEGMENT_BYTES)
             .insecure()
@@ -186,10 +193,15 @@ impl Host {
 
     async fn read(&self, topic: &Topic) -> headwater::Result<()> {
         let reader = self.client(READER);
-        let mut consumer = topic.consumer(Start::Earliest).build()?;
+        // Where a remote partition begins would be asked as a thread does.
+        let mut consumer = topic.consumer(Start::Offset(0)).build()?;
         self.reader.set(Some(reader));
         loop {
-            let batch = consumer.poll_async().await?;
+            let batch = match consumer.poll_async().await {
+                // Nobody who has the partition was reached.
+                Err(Error::Timeout { .. }) => continue,
+                polled => polled?,
+            };
             for record in batch.iter() {
                 let place: Place = (record.partition(), record.offset());
                 match decode(record.value()) {
@@ -201,12 +213,13 @@ impl Host {
         }
     }
 
-    /// Whether its reader has seen everything that anybody has heard of, and nobody writes here any more.
+    /// Whether its reader has seen everything that anybody has heard of, nobody writes here any more, and no shard moves.
     pub(crate) fn is_through(&self) -> bool {
         !self.is_on.get()
             || self.writers.get() == 0
                 && self.reader.get().is_some()
                 && *self.seen.borrow() == *self.world.ends.borrow()
+                && self.cluster.borrow().as_ref().is_some_and(|cluster| is_placed(&cluster.status()))
     }
 }
 

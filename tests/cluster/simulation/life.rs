@@ -114,7 +114,8 @@ pub(crate) fn live(seed: u64) -> Report {
     load_dice(seed);
     let mut life = Life::new(seed);
     // Some seeds have only a few kinds of trouble, and more of each.
-    let some: Vec<Fault> = Fault::ALL.iter().map(|(fault, _)| *fault).filter(|_| life.random.one_in(2)).collect();
+    let mut some: Vec<Fault> = Fault::ALL.iter().map(|(fault, _)| *fault).filter(|_| life.random.one_in(2)).collect();
+    some.extend(life.world.shards_move().then_some(Fault::Join));
     let mut next = Duration::from_secs(if life.random.one_in(4) { 0 } else { 4 });
     while life.sim.elapsed() < TROUBLED && life.problems().is_empty() {
         if life.sim.elapsed() >= next {

@@ -1,0 +1,251 @@
+//! More members than replicas: each has a part of the shards, they move as members come and go, and nobody who sends or
+//! reads can tell.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use headwater::fs::{Fs, Simulated};
+use headwater::{Broker, Cluster, ClusterStatus, Record, Start, Topic};
+
+use crate::{addresses, until};
+
+/// And as many partitions: each shard has one.
+const SHARDS: u32 = 6;
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Whether each shard is where it is to be, as far as one node knows, and that has the records of its own and no others.
+pub(crate) fn is_placed(status: &ClusterStatus) -> bool {
+    let Some(node) = status.node.filter(|_| !status.shards.is_empty()) else { return false };
+    status.shards.iter().enumerate().all(|(at, shard)| {
+        BTreeSet::from_iter(&shard.voters) == BTreeSet::from_iter(&shard.preferred)
+            && shard.is_local == (at == 0 || shard.voters.contains(&node))
+    })
+}
+
+fn status(node: &Broker) -> ClusterStatus {
+    node.cluster().expect("a cluster").status()
+}
+
+/// Five machines, of which the first founds the cluster.
+struct Machines {
+    addresses: Vec<String>,
+    disks: Vec<Simulated>,
+}
+
+impl Machines {
+    fn new() -> Self {
+        Self { addresses: addresses(5), disks: (0..5).map(|_| Simulated::memory()).collect() }
+    }
+
+    fn cluster(&self, at: usize) -> Cluster {
+        let cluster = Cluster::new(format!("n{at}"), &self.addresses[at]).seeds(&self.addresses[..1]);
+        cluster.shards(SHARDS).replication_factor(3).log_segment_bytes(64 << 10).insecure()
+    }
+
+    fn open(&self, at: usize) -> Broker {
+        self.open_as(at, self.cluster(at))
+    }
+
+    fn open_as(&self, at: usize, cluster: Cluster) -> Broker {
+        let broker = Broker::builder().fs(self.disks[at].clone()).data_dir("/data").min_free_bytes(0);
+        broker.cluster(cluster).open().expect("a node")
+    }
+
+    /// Opens some, and waits until the shards are spread over them.
+    fn open_all(&self, count: usize) -> Vec<Broker> {
+        let nodes: Vec<_> = (0..count).map(|at| self.open(at)).collect();
+        until_spread(&nodes);
+        nodes
+    }
+
+    fn files(&self, at: usize, topic: &Topic, partition: u32) -> Vec<String> {
+        let dir = format!("/data/topics/{}-{partition}", topic.id());
+        self.disks[at].list(dir.as_ref()).expect("listed").iter().map(|name| format!("{dir}/{name}")).collect()
+    }
+
+    fn has_records(&self, at: usize, topic: &Topic, partition: u32) -> bool {
+        self.files(at, topic, partition).iter().any(|name| name.ends_with(".log"))
+    }
+
+    /// A partition that a machine has no records of.
+    fn remote(&self, at: usize, topic: &Topic) -> u32 {
+        (0..SHARDS).find(|partition| !self.has_records(at, topic, *partition)).expect("it has not all")
+    }
+}
+
+fn until_spread(nodes: &[Broker]) {
+    let is_spread = |status: ClusterStatus| {
+        let voters: BTreeSet<_> = status.shards.iter().flat_map(|shard| &shard.voters).collect();
+        let is_led = status.shards.iter().all(|shard| shard.leader == shard.preferred.first().copied());
+        is_placed(&status) && is_led && voters.len() == nodes.len() && status.members.len() == nodes.len()
+    };
+    until("the shards to be spread", || nodes.iter().map(status).all(is_spread));
+}
+
+fn orders(node: &Broker) -> Topic {
+    node.topic("orders").partitions(SHARDS).segment_bytes(64 << 10).open_or_create().expect("there")
+}
+
+/// Sends each of the numbers to each partition.
+fn send(topic: &Topic, numbers: std::ops::Range<u64>) {
+    let mut producer = topic.producer().expect("a producer");
+    for (number, partition) in numbers.flat_map(|number| (0..SHARDS).map(move |partition| (number, partition))) {
+        let at = producer.send(Record::new(&value(number)).partition(partition)).expect("sent");
+        assert_eq!(at.offset, number);
+    }
+}
+
+fn value(number: u64) -> Vec<u8> {
+    number.to_be_bytes().repeat(250)
+}
+
+/// A reader, and how far it is in each partition.
+struct Reader(headwater::Consumer, [u64; SHARDS as usize]);
+
+impl Reader {
+    fn new(node: &Broker) -> Self {
+        Self(orders(node).consumer(Start::Earliest).build().expect("a reader"), Default::default())
+    }
+
+    fn read_to(&mut self, end: u64) {
+        while self.1.iter().any(|next| *next < end) {
+            for record in &self.0.poll(PATIENCE).expect("polled").expect("there is more") {
+                let next = &mut self.1[record.partition() as usize];
+                assert!(record.offset() == *next && record.value() == value(*next), "{record:?} is not number {next}");
+                *next += 1;
+            }
+        }
+    }
+}
+
+#[test]
+fn a_cluster_grows_from_one_to_five_and_back_while_somebody_sends_and_reads() {
+    let machines = Machines::new();
+    let first = machines.open(0);
+    let (topic, mut reader, is_over) = (orders(&first), Reader::new(&first), AtomicBool::new(false));
+    send(&topic, 0..50);
+    let grow_and_shrink = || {
+        let mut nodes = vec![first.clone()];
+        for count in [3, 5] {
+            nodes.extend((nodes.len()..count).map(|at| machines.open(at)));
+            until_spread(&nodes);
+        }
+        // The first shard, and three fifths of the others.
+        let kept = |at| (0..SHARDS).filter(|partition| machines.has_records(at, &topic, *partition)).count();
+        until("each to have its share", || (0..5).all(|at| kept(at) == 4));
+        nodes.iter().for_each(|node| Reader::new(node).read_to(50));
+        for node in nodes.drain(1..) {
+            node.cluster().expect("a cluster").leave(PATIENCE).expect("it left");
+        }
+    };
+    let sent = std::thread::scope(|scope| {
+        let sending = scope.spawn(|| {
+            let numbers = (50..).take_while(|_| !is_over.load(Ordering::Relaxed));
+            numbers.fold(50, |_, number| {
+                send(&topic, number..number + 1);
+                reader.read_to(number + 1);
+                std::thread::sleep(Duration::from_millis(20)); // All of it is kept in memory.
+                number + 1
+            })
+        });
+        let changed = scope.spawn(grow_and_shrink).join();
+        is_over.store(true, Ordering::Relaxed);
+        changed.and(sending.join()).expect("both went well")
+    });
+    Reader::new(&first).read_to(sent);
+}
+
+#[test]
+fn queues_and_named_producers_work_on_a_node_that_has_no_replica_also_after_a_restart() {
+    let machines = Machines::new();
+    let mut nodes = machines.open_all(4);
+    send(&orders(&nodes[3]), 0..2);
+    let partition = machines.remote(3, &orders(&nodes[3]));
+    let is_new = |node: &Broker, number| {
+        let mut loader = orders(node).producer_builder().build_idempotent("loader").expect("a producer");
+        loader.send(number, Record::new("x").partition(partition)).expect("sent").is_new()
+    };
+    assert!(is_new(&nodes[0], 7));
+    nodes.pop().expect("the last").close(PATIENCE).expect("closed");
+    let last = machines.open(3);
+    assert_eq!(orders(&last).offsets(partition).expect("others know"), 0..3);
+    assert_eq!([is_new(&last, 7), is_new(&last, 8)], [false, true]);
+
+    let mailers = last.queue("mailers").topic("orders").build().expect("a queue");
+    for _ in 0..2 * SHARDS + 2 {
+        mailers.take(PATIENCE).expect("taken").expect("a job").ack().expect("done");
+    }
+}
+
+#[test]
+fn old_records_go_also_where_the_coordinator_has_no_replica() {
+    let machines = Machines::new();
+    let nodes = machines.open_all(5);
+    let topic = orders(&nodes[0]);
+    send(&topic, 0..100);
+    let all_begin_behind = |offset| {
+        nodes.iter().for_each(|node| drop(node.housekeep()));
+        (0..SHARDS).all(|partition| topic.offsets(partition).expect("told").start > offset)
+    };
+    topic.alter(|config| config.retention.records = Some(80)).expect("altered");
+    until("the first segments to go", || all_begin_behind(0));
+
+    topic.alter(|config| config.retention.until_consumed = true).expect("altered");
+    nodes[0].group("billing").reset(Start::Latest, ["orders"]).expect("set");
+    until("what was consumed to go", || all_begin_behind(50));
+}
+
+/// It stayed empty until somebody wrote to it.
+#[test]
+fn a_lost_partition_comes_back_though_nobody_writes_to_it() {
+    let machines = Machines::new();
+    let mut nodes = machines.open_all(3);
+    let topic = orders(&nodes[0]);
+    send(&topic, 0..3);
+    // Until the node's own log has those no more.
+    send(&nodes[0].topic("other").partitions(SHARDS).create().expect("made"), 0..100);
+    until("checkpoints", || {
+        (0..SHARDS).all(|at| machines.disks[2].read(format!("/data/cluster/shard-{at}").as_ref()).is_ok())
+    });
+    nodes.pop().expect("the last").close(PATIENCE).expect("closed");
+    for file in (0..SHARDS).flat_map(|partition| machines.files(2, &topic, partition)) {
+        machines.disks[2].remove(file.as_ref()).expect("removed");
+    }
+    Reader::new(&machines.open(2)).read_to(3);
+}
+
+/// It was told that its group's offset is out of range.
+#[test]
+fn a_consumer_that_moves_to_a_node_that_is_behind_waits_for_it() {
+    let machines = Machines::new();
+    let nodes = machines.open_all(3);
+    let (topic, _there) = (orders(&nodes[0]), orders(&nodes[2]));
+    machines.disks[2].set_capacity(0);
+    send(&topic, 0..3);
+    nodes[0].group("billing").reset(Start::Latest, ["orders"]).expect("set");
+    let mut billing = nodes[2].consumer("billing", Start::Earliest).topics(["orders"]).build().expect("a member");
+    until("it to have the partitions", || {
+        assert!(billing.poll(Duration::from_millis(50)).expect("it waits").is_none());
+        billing.positions().len() == SHARDS as usize
+    });
+    machines.disks[2].set_capacity(u64::MAX);
+    send(&topic, 3..4);
+    Reader(billing, [3; SHARDS as usize]).read_to(4);
+}
+
+#[test]
+fn one_that_goes_on_alone_has_its_own_shards_and_the_others_are_empty() {
+    let machines = Machines::new();
+    let mut nodes = machines.open_all(1);
+    send(&orders(&nodes[0]), 0..100);
+    nodes.extend((1..5).map(|at| machines.open(at)));
+    until_spread(&nodes);
+    let (lost, remote) = (status(&nodes[0]).cluster.expect("it has one"), machines.remote(0, &orders(&nodes[0])));
+    drop(nodes);
+    let left = machines.open_as(0, machines.cluster(0).recover_alone(lost));
+    let topic = orders(&left);
+    send(&topic, 100..101);
+    assert!(topic.offsets(remote).expect("told").start > 0);
+    assert_eq!((0..SHARDS).filter(|partition| topic.offsets(*partition).expect("told").start == 0).count(), 4);
+}
