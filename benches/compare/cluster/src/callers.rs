@@ -19,6 +19,26 @@ impl Rate {
     }
 }
 
+/// What callers send: each one message at a time, of `records` values.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Load {
+    pub(crate) callers: usize,
+    pub(crate) records: usize,
+    pub(crate) bytes: usize,
+    pub(crate) time: Duration,
+}
+
+impl Load {
+    /// Where a caller sends, call by call. Few callers go round: who leads a single partition is chance.
+    pub(crate) fn turns(self, caller: usize, partitions: usize) -> impl FnMut() -> usize {
+        let mut next = caller;
+        move || {
+            next += self.callers;
+            next % partitions
+        }
+    }
+}
+
 /// Has each of `callers` call as often as it can for a while. `caller` makes one.
 pub(crate) fn call<C: FnMut() -> Result<()> + Send>(
     callers: usize,

@@ -6,15 +6,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use headwater::{Broker, Record, Topic};
+use headwater::{Acks, Broker, Record, ShardStatus, Topic};
 
 use crate::Result;
-use crate::callers::{Rate, call};
+use crate::callers::{Load, Rate, call};
 
 /// The word that makes this program a node.
 pub(crate) const NODE: &str = "node";
 const TOPIC: &str = "load";
-const PARTITIONS: u32 = 16;
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Three nodes.
@@ -54,15 +53,19 @@ impl Node {
 
     fn ask(&mut self, what: &str) -> Result<Vec<u64>> {
         writeln!(self.input, "{what}")?;
+        self.answer()
+    }
+
+    fn answer(&mut self) -> Result<Vec<u64>> {
         let mut line = String::new();
         self.output.read_line(&mut line)?;
         let numbers: std::result::Result<Vec<u64>, _> = line.split_whitespace().map(str::parse).collect();
-        numbers.map_err(|_| format!("{what}: {line}").into())
+        numbers.map_err(|_| line.into())
     }
 }
 
 impl Cluster {
-    pub(crate) fn start(dir: &Path, shards: u32) -> Result<Self> {
+    pub(crate) fn start(dir: &Path, shards: u32, partitions: usize) -> Result<Self> {
         let dir = dir.join("headwater");
         let _ = std::fs::remove_dir_all(&dir);
         let listeners = (0..3).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<std::io::Result<Vec<_>>>()?;
@@ -71,23 +74,17 @@ impl Cluster {
         drop(listeners);
         let nodes = (0..3).map(|at| Node::start(&dir, at, &addresses, shards)).collect::<Result<Vec<_>>>()?;
         let mut cluster = Self { nodes, addresses, dir, shards };
-        cluster.nodes[0].ask("create")?;
+        cluster.nodes[0].ask(&format!("create {partitions}"))?;
+        cluster.nodes[0].ask("settle")?;
         Ok(cluster)
     }
 
-    fn rate(&mut self, what: &str) -> Result<Rate> {
-        let numbers = self.nodes[0].ask(what)?;
+    pub(crate) fn load(&mut self, Load { callers, records, bytes, time }: Load) -> Result<Rate> {
+        let what = format!("load {callers} {records} {bytes} {}", time.as_millis());
+        let numbers = self.nodes[0].ask(&what)?;
         let [count, time, p50, p99] = numbers[..] else { return Err(format!("{what}: {numbers:?}").into()) };
         let [time, p50, p99] = [time, p50, p99].map(Duration::from_micros);
         Ok(Rate { count: count as usize, time, p50, p99 })
-    }
-
-    pub(crate) fn load(&mut self, callers: usize, bytes: usize, time: Duration) -> Result<Rate> {
-        self.rate(&format!("load {callers} {bytes} {}", time.as_millis()))
-    }
-
-    pub(crate) fn batches(&mut self, time: Duration) -> Result<Rate> {
-        self.rate(&format!("batches {}", time.as_millis()))
     }
 
     /// Kills who leads a partition, and says how long a caller on another node waited.
@@ -101,36 +98,37 @@ impl Cluster {
         self.nodes[0].output.read_line(&mut line)?;
         let gap = Duration::from_millis(line.trim().parse()?);
         self.nodes[at] = Node::start(&self.dir, at, &self.addresses, self.shards)?;
-        std::thread::sleep(Duration::from_secs(3));
+        self.nodes[0].ask("settle")?;
         Ok(gap)
     }
 
     /// Has a node lose its disk, and tells how fast it gets everything back, and what that costs the others.
     pub(crate) fn catch_up(&mut self) -> Result<String> {
-        let before = self.load(16, 1024, Duration::from_secs(3))?;
-        let [bytes] = self.nodes[0].ask("size")?[..] else { return Err("no size".into()) };
+        let callers = Load { callers: 16, records: 1, bytes: 1024, time: Duration::from_secs(3) };
+        let mut bytes = 0;
+        while bytes < 1_000_000_000 {
+            bytes += self.load(Load { callers: 4, records: 1000, ..callers })?.count * 1000 * callers.bytes;
+        }
+        let before = self.load(callers)?;
+        bytes += before.count * callers.bytes;
         let _ = self.nodes[2].child.kill();
         let _ = self.nodes[2].child.wait();
         std::fs::remove_dir_all(self.dir.join("n2"))?;
-        let since = Instant::now();
+        // Until others lead: that is measured elsewhere.
+        self.load(callers)?;
         self.nodes[2] = Node::start(&self.dir, 2, &self.addresses, self.shards)?;
-        let beside = self.load(16, 1024, Duration::from_secs(3))?;
-        loop {
-            let [there] = self.nodes[2].ask("size")?[..] else { return Err("no size".into()) };
-            if there >= bytes {
-                break;
-            }
-            if since.elapsed() > PATIENCE {
-                return Err(format!("{there} of {bytes} bytes came back within {PATIENCE:?}").into());
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        let rate = bytes as f64 / 1e6 / since.elapsed().as_secs_f64();
+        writeln!(self.nodes[2].input, "vote")?;
+        let beside = self.load(callers)?;
+        let [millis] = self.nodes[2].answer()?[..] else { return Err("it did not say how long it took".into()) };
         Ok(format!(
-            "{:.0} MB came back at {rate:.0} MB/s; meanwhile 16 callers on another node had a p99 of {} µs, and {} µs before.",
-            bytes as f64 / 1e6,
-            beside.p99.as_micros(),
-            before.p99.as_micros()
+            "It had {} MB and its votes {millis} ms after its start: {} MB/s. In its first 3 s 16 callers on another node sent \
+             {:.0}/s with a p99 of {:.1?}; before, {:.0}/s with {:.1?}.",
+            bytes / 1_000_000,
+            bytes as u64 / 1000 / millis,
+            beside.per_second(),
+            beside.p99,
+            before.per_second(),
+            before.p99,
         ))
     }
 
@@ -150,22 +148,49 @@ impl Cluster {
     }
 }
 
-/// The same batches into a broker that is alone.
-pub(crate) fn alone(dir: &Path, time: Duration) -> Result<Rate> {
-    let dir = dir.join("alone");
-    let _ = std::fs::remove_dir_all(&dir);
-    let broker = Broker::open(&dir)?;
-    let topic = broker.topic(TOPIC).partitions(PARTITIONS).create()?;
-    send_batches(&topic, time)
+/// The same load on each of some brokers that know nothing of each other, at once; what the first got done.
+pub(crate) fn apart(dir: &Path, brokers: usize, partitions: usize, load: Load) -> Result<Rate> {
+    let dir = &dir.join("apart");
+    std::fs::create_dir_all(dir)?;
+    let one = |at: usize| {
+        let broker = Broker::open(dir.join(at.to_string()))?;
+        let rate = send(&broker.topic(TOPIC).partitions(partitions as u32).open_or_create()?, Acks::Synced, load);
+        broker.close(PATIENCE)?;
+        rate
+    };
+    let rate = std::thread::scope(|scope| {
+        (1..brokers).for_each(|at| drop(scope.spawn(move || one(at))));
+        one(0)
+    });
+    // A thread that prepares segments may be at its last one.
+    let _ = std::fs::remove_dir_all(dir);
+    rate
 }
 
-fn send_batches(topic: &Topic, time: Duration) -> Result<Rate> {
-    let value = vec![7; 1024];
-    call(4, time, |at| {
-        let mut producer = topic.producer()?;
-        let records = vec![Record::new(&value).partition(at as u32); 1000];
-        Ok(move || producer.send_batch(&records).map(drop).map_err(|refused| refused.into()))
+fn send(topic: &Topic, acks: Acks, load: Load) -> Result<Rate> {
+    let (value, partitions) = (vec![7; load.bytes], topic.config().partitions);
+    let records = |partition| vec![Record::new(&value).partition(partition); load.records];
+    let messages: &Vec<_> = &(0..partitions).map(records).collect();
+    call(load.callers, load.time, |at| {
+        let (mut producer, mut turn) = (topic.producer_builder().acks(acks).build()?, load.turns(at, messages.len()));
+        Ok(move || match &messages[turn()][..] {
+            [record] => producer.send(record.clone()).map(drop).map_err(|refused| refused.error.into()),
+            records => producer.send_batch(records).map(drop).map_err(|refused| refused.into()),
+        })
     })
+}
+
+/// Waits until something is so of each shard, and says how many milliseconds that took.
+fn until(broker: &Broker, is_so: impl Fn(u64, &ShardStatus) -> bool) -> Result<Vec<u64>> {
+    let since = Instant::now();
+    while since.elapsed() < PATIENCE {
+        let status = broker.cluster()?.status();
+        if !status.shards.is_empty() && status.shards.iter().all(|shard| is_so(status.node.unwrap_or(0), shard)) {
+            return Ok(vec![since.elapsed().as_millis() as u64]);
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    Err(format!("the cluster is still {:?}", broker.cluster()?.status()).into())
 }
 
 /// A node: `NAME ADDRESS SEEDS DIR SHARDS`. Each line of the input is a task, and has one line of numbers as its answer.
@@ -195,27 +220,25 @@ fn task(broker: &Broker, line: &str) -> Result<Vec<u64>> {
         vec![rate.count as u64, rate.time.as_micros() as u64, rate.p50.as_micros() as u64, rate.p99.as_micros() as u64]
     };
     Ok(match words[..] {
-        ["create"] => {
-            broker.topic(TOPIC).partitions(PARTITIONS).create()?;
+        ["create", partitions] => {
+            broker.topic(TOPIC).partitions(partitions.parse()?).create()?;
             vec![]
         }
-        ["load", callers, bytes, time] => {
-            let (topic, value) = (topic()?, vec![7; bytes.parse()?]);
-            told(call(callers.parse()?, Duration::from_millis(time.parse()?), |at| {
-                let (mut producer, value) = (topic.producer()?, &value);
-                let partition = at as u32 % PARTITIONS;
-                Ok(move || {
-                    producer
-                        .send(Record::new(value).partition(partition))
-                        .map(drop)
-                        .map_err(|refused| refused.error.into())
-                })
-            })?)
+        ["settle"] => {
+            until(broker, |_, shard| shard.leader.is_some() && shard.leader.as_ref() == shard.preferred.first())?
         }
-        ["batches", time] => told(send_batches(&topic()?, Duration::from_millis(time.parse()?))?),
+        ["vote"] => until(broker, |node, shard| shard.is_local && shard.voters.contains(&node))?,
+        ["load", callers, records, bytes, time] => {
+            let (callers, records, bytes) = (callers.parse()?, records.parse()?, bytes.parse()?);
+            told(send(
+                &topic()?,
+                Acks::Synced,
+                Load { callers, records, bytes, time: Duration::from_millis(time.parse()?) },
+            )?)
+        }
         ["foreign"] => {
             let (topic, status) = (topic()?, broker.cluster()?.status());
-            let leaders: Vec<_> = (0..PARTITIONS)
+            let leaders: Vec<_> = (0..topic.config().partitions)
                 .filter_map(|partition| {
                     let leader = status.leader_of(&topic, partition).filter(|leader| Some(*leader) != status.node)?;
                     Some(vec![partition.into(), leader])
@@ -226,16 +249,12 @@ fn task(broker: &Broker, line: &str) -> Result<Vec<u64>> {
         ["gap", partition] => {
             let (mut producer, partition) = (topic()?.producer()?, partition.parse()?);
             let (since, mut longest) = (Instant::now(), Duration::ZERO);
-            while since.elapsed() < Duration::from_secs(8) {
+            while since.elapsed() < Duration::from_secs(3) {
                 let begun = Instant::now();
                 producer.send(Record::new(b"x").partition(partition)).map_err(|refused| refused.error)?;
                 longest = longest.max(begun.elapsed());
             }
             vec![longest.as_millis() as u64]
-        }
-        ["size"] => {
-            let bytes = topic().map(|topic| topic.metrics().iter().map(|partition| partition.bytes_on_disk).sum());
-            vec![bytes.unwrap_or(0)]
         }
         _ => return Err(format!("unknown task {line}").into()),
     })

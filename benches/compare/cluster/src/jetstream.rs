@@ -7,18 +7,18 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::Result;
-use crate::callers::{Rate, call};
+use crate::callers::{Load, Rate, call};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 /// How long an answer may take while there may be no leader.
 const LEADERLESS: Duration = Duration::from_secs(3);
-/// As many streams as Headwater has partitions.
-const STREAMS: usize = 16;
 
 /// Three servers.
 pub(crate) struct Cluster {
     servers: Vec<Child>,
     ports: Vec<u16>,
+    /// As many as Headwater has partitions.
+    streams: usize,
 }
 
 impl Drop for Cluster {
@@ -32,7 +32,7 @@ impl Drop for Cluster {
 
 impl Cluster {
     /// `sync` is the servers' `sync_interval`.
-    pub(crate) fn start(program: &Path, dir: &Path, sync: &str) -> Result<Self> {
+    pub(crate) fn start(program: &Path, dir: &Path, sync: &str, streams: usize) -> Result<Self> {
         let dir = dir.join("jetstream");
         let _ = std::fs::remove_dir_all(&dir);
         std::fs::create_dir_all(&dir)?;
@@ -41,7 +41,7 @@ impl Cluster {
         drop(listeners);
         let (ports, routes) = ports.split_at(3);
         let all: Vec<String> = routes.iter().map(|port| format!("nats://127.0.0.1:{port}")).collect();
-        let mut cluster = Self { servers: Vec::new(), ports: ports.to_vec() };
+        let mut cluster = Self { servers: Vec::new(), ports: ports.to_vec(), streams };
         for at in 0..3 {
             let config = dir.join(format!("{at}.conf"));
             std::fs::write(
@@ -74,21 +74,20 @@ impl Cluster {
         // What comes before the servers, or a stream's, have a leader gets no answer, and is sent again.
         let mut link = Link::new(self.ports[0])?;
         link.stream.get_ref().set_read_timeout(Some(LEADERLESS))?;
-        for at in 0..STREAMS {
+        for at in 0..self.streams {
             let config = format!(
                 "{{\"name\":\"S{at}\",\"subjects\":[\"s.{at}\"],\"storage\":\"file\",\"num_replicas\":3,\"max_bytes\":2000000000}}"
             );
             link.ask(&format!("$JS.API.STREAM.CREATE.S{at}"), config.as_bytes())?;
         }
-        (0..STREAMS).try_for_each(|at| link.ask(&format!("s.{at}"), b"first"))
+        (0..self.streams).try_for_each(|at| link.ask(&format!("s.{at}"), b"first"))
     }
 
-    pub(crate) fn load(&self, callers: usize, bytes: usize, time: Duration) -> Result<Rate> {
-        let value = vec![7; bytes];
-        call(callers, time, |at| {
-            let (mut link, value) = (Link::new(self.ports[0])?, &value);
-            let subject = format!("s.{}", at % STREAMS);
-            Ok(move || link.ask(&subject, value))
+    pub(crate) fn load(&self, load: Load) -> Result<Rate> {
+        let value = vec![7; load.records * load.bytes];
+        call(load.callers, load.time, |at| {
+            let (mut link, value, mut turn) = (Link::new(self.ports[0])?, &value, load.turns(at, self.streams));
+            Ok(move || link.ask(&format!("s.{}", turn()), value))
         })
     }
 }

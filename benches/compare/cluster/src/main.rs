@@ -7,9 +7,12 @@
 //!   the same size.
 //! - JetStream syncs every two minutes unless told otherwise; both ways are shown. Only `sync_interval: always` is the
 //!   same promise.
+//! - In each *round* every system starts on an empty directory, and runs alone. Medians are shown, with the lowest and
+//!   the highest.
 //! - *Fail-over*: the process that leads is killed; how long a caller on another node waits for its next ack.
 //!
-//! `cargo run --release -- [--only callers,fail-over,join,shards] [--seconds N] [--kills N] [--dir DIR] [--nats PROGRAM]`
+//! `cargo run --release -- [--only callers,fail-over,join,shards] [--seconds N] [--rounds N] [--partitions N] [--kills N]
+//! [--dir DIR] [--nats PROGRAM]`
 //!
 //! JetStream syncs each message since nats-server 2.10; `../README.md` says where one comes from.
 
@@ -19,16 +22,20 @@ mod callers;
 mod headwater;
 mod jetstream;
 
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use crate::callers::Rate;
+use crate::callers::{Load, Rate};
 
 pub(crate) type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// How many callers, and how large their records.
-const CELLS: [(usize, usize); 6] = [(1, 100), (16, 100), (256, 100), (1, 1024), (16, 1024), (256, 1024)];
+/// How many callers, how many records each sends at once, and how large they are.
+const CELLS: [(usize, usize, usize); 7] =
+    [(1, 1, 100), (16, 1, 100), (256, 1, 100), (1, 1, 1024), (16, 1, 1024), (256, 1, 1024), (4, 1000, 1024)];
+/// What three founders have unless told otherwise.
+const SHARDS_DEFAULT: u32 = 3;
 const SHARDS: [u32; 4] = [1, 2, 4, 8];
 
 /// What can be measured by itself.
@@ -38,6 +45,9 @@ struct Options {
     parts: Vec<String>,
     time: Duration,
     kills: usize,
+    rounds: usize,
+    /// And as many streams of JetStream's.
+    partitions: usize,
     dir: PathBuf,
     nats: PathBuf,
 }
@@ -60,8 +70,10 @@ fn main() -> ExitCode {
 fn options(words: &[String]) -> Result<Options> {
     let mut options = Options {
         parts: PARTS.map(Into::into).into(),
-        time: Duration::from_secs(5),
+        time: Duration::from_secs(2),
         kills: 10,
+        rounds: 3,
+        partitions: 16,
         dir: PathBuf::from("target/compare"),
         nats: "nats-server".into(),
     };
@@ -76,6 +88,8 @@ fn options(words: &[String]) -> Result<Options> {
                 }
             }
             "--seconds" => options.time = Duration::from_secs(value.parse()?),
+            "--rounds" => options.rounds = value.parse::<NonZeroUsize>()?.get(),
+            "--partitions" => options.partitions = value.parse::<NonZeroUsize>()?.get(),
             "--kills" => options.kills = value.parse()?,
             "--dir" => options.dir = value.into(),
             "--nats" => options.nats = value.into(),
@@ -99,77 +113,87 @@ fn compare(options: &Options) -> Result<()> {
     );
 
     let does = |part: &str| options.parts.iter().any(|wanted| wanted == part);
-    if does("callers") || does("fail-over") || does("join") {
-        let mut ours = headwater::Cluster::start(&dir, 6)?;
-        if does("callers") {
-            callers(&mut ours, options, &dir)?;
-        }
-        if does("fail-over") {
-            fail_over(&mut ours, options.kills)?;
-        }
-        if does("join") {
-            println!("\n## A node that begins anew\n");
-            println!("{}", ours.catch_up()?);
-        }
+    let start = || headwater::Cluster::start(&dir, SHARDS_DEFAULT, options.partitions);
+    if does("callers") {
+        callers(options, &dir)?;
+    }
+    if does("fail-over") {
+        fail_over(&mut start()?, options.kills)?;
+    }
+    if does("join") {
+        println!("\n## A node that begins anew\n\n{}", start()?.catch_up()?);
     }
     if does("shards") { shards(options, &dir) } else { Ok(()) }
 }
 
-fn callers(ours: &mut headwater::Cluster, options: &Options, dir: &Path) -> Result<()> {
-    let always = jetstream::Cluster::start(&options.nats, dir, "always");
-    let default = |always: &Result<jetstream::Cluster>| match always {
-        Ok(_) => jetstream::Cluster::start(&options.nats, dir, "2m"),
-        Err(_) => Err("it has not started before".into()),
+/// What a system got done under one load, round by round.
+#[derive(Default)]
+struct Rounds(Vec<Rate>);
+
+impl Rounds {
+    fn add(&mut self, rate: Rate) {
+        self.0.push(rate);
+        self.0.sort_by(|one, other| one.per_second().total_cmp(&other.per_second()));
+    }
+
+    fn median(&self) -> Rate {
+        self.0[self.0.len() / 2]
+    }
+
+    fn rate(&self) -> String {
+        let [median, lowest, highest] =
+            [self.median(), self.0[0], self.0[self.0.len() - 1]].map(|rate| rate.per_second());
+        format!("{median:.0} ({lowest:.0}–{highest:.0})")
+    }
+
+    fn latency(&self) -> String {
+        format!("{}, {}", micros(self.median().p50), micros(self.median().p99))
+    }
+
+    fn times(&self, other: &Self) -> f64 {
+        self.median().per_second() / other.median().per_second()
+    }
+}
+
+fn callers(options: &Options, dir: &Path) -> Result<()> {
+    let loads = CELLS.map(|(callers, records, bytes)| Load { callers, records, bytes, time: options.time });
+    let [mut ours, mut synced, mut lazy]: [[Rounds; CELLS.len()]; 3] = Default::default();
+    let (batches, mut apart) = (CELLS.len() - 1, [1, 3].map(|brokers| (brokers, Rounds::default())));
+    let measure = |rounds: &mut [Rounds], run: &mut dyn FnMut(Load) -> Result<Rate>| {
+        // What the last one left unsynced is not this one's to write.
+        rustix::fs::sync();
+        rounds.iter_mut().zip(loads).try_for_each(|(rounds, load)| run(load).map(|rate| rounds.add(rate)))
     };
-    println!("\n## Records of single callers, acked when most have them\n");
-    println!(
-        "| callers | bytes | Headwater | p50 | p99 | JetStream, synced | p50 | p99 | × | JetStream, as it comes | × |"
-    );
-    println!("|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|");
-    let mut rows = Vec::new();
-    for (callers, bytes) in CELLS {
-        let mine = ours.load(callers, bytes, options.time)?;
-        let theirs = always.as_ref().ok().map(|theirs| theirs.load(callers, bytes, options.time)).transpose()?;
-        rows.push((callers, bytes, mine, theirs));
+    for _ in 0..options.rounds {
+        let mut cluster = headwater::Cluster::start(dir, SHARDS_DEFAULT, options.partitions)?;
+        measure(&mut ours, &mut move |load| cluster.load(load))?;
+        for (rounds, sync) in [(&mut synced, "always"), (&mut lazy, "2m")] {
+            let cluster = jetstream::Cluster::start(&options.nats, dir, sync, options.partitions);
+            let cluster =
+                cluster.map_err(|error| format!("{}: {error}; --nats says where it is", options.nats.display()))?;
+            measure(rounds, &mut |load| cluster.load(load))?;
+        }
+        for (brokers, rounds) in &mut apart {
+            rustix::fs::sync();
+            rounds.add(headwater::apart(dir, *brokers, options.partitions, loads[batches])?);
+        }
     }
-    let mine_batches = ours.batches(options.time)?;
-    let their_batches = always.as_ref().ok().map(|theirs| theirs.load(4, 1 << 20, options.time)).transpose()?;
-    if let Err(error) = &always {
-        eprintln!("left out: {}: {error}", options.nats.display());
-    }
-    let lazy = default(&always);
-    drop(always);
-    let lazily =
-        |callers, bytes| lazy.as_ref().ok().map(|theirs| theirs.load(callers, bytes, options.time)).transpose();
-    for (callers, bytes, mine, theirs) in rows {
-        let loose = lazily(callers, bytes)?;
-        println!(
-            "| {callers} | {bytes} | **{:.0}/s** | {} | {} | {} | {} | {} | {} | {} | {} |",
-            mine.per_second(),
-            micros(mine.p50),
-            micros(mine.p99),
-            of(&theirs, |rate| format!("{:.0}/s", rate.per_second())),
-            of(&theirs, |rate| micros(rate.p50)),
-            of(&theirs, |rate| micros(rate.p99)),
-            of(&theirs, |rate| format!("{:.1}", mine.per_second() / rate.per_second())),
-            of(&loose, |rate| format!("{:.0}/s", rate.per_second())),
-            of(&loose, |rate| format!("{:.1}", mine.per_second() / rate.per_second())),
-        );
-    }
-    let megabytes = |rate: &Rate, bytes: f64| rate.per_second() * bytes / 1e6;
-    println!("\n## Batches of 1,000 records of 1 KiB\n\n| | MB/s |\n|---|--:|");
-    println!("| Headwater, three nodes | {:.0} |", megabytes(&mine_batches, 1024e3));
+    println!("\n## Sends a second, acked when most nodes have them\n");
     println!(
-        "| JetStream, synced, messages of 1 MiB | {} |",
-        of(&their_batches, |rate| format!("{:.0}", megabytes(rate, 1048576.0)))
+        "| callers | each sends | Headwater | p50, p99 | JetStream, synced | p50, p99 | × | JetStream, as it comes | × |"
     );
-    let loose = lazily(4, 1 << 20)?;
-    println!("| JetStream, as it comes | {} |", of(&loose, |rate| format!("{:.0}", megabytes(rate, 1048576.0))));
-    drop(lazy);
-    println!(
-        "| Headwater, one broker alone, synced | {:.0} |",
-        megabytes(&headwater::alone(dir, options.time)?, 1024e3)
-    );
+    println!("|--:|--:|--:|--:|--:|--:|--:|--:|--:|");
+    for (at, Load { callers, records, bytes, .. }) in loads.into_iter().enumerate() {
+        let (ours, synced, lazy) = (&ours[at], &synced[at], &lazy[at]);
+        print!("| {callers} | {records} × {bytes} B | {} | {} ", ours.rate(), ours.latency());
+        print!("| {} | {} | {:.1} ", synced.rate(), synced.latency(), ours.times(synced));
+        println!("| {} | {:.1} |", lazy.rate(), ours.times(lazy));
+    }
+    println!("\n## The same batches without a cluster, synced\n");
+    println!("| brokers on this disk | sends a second, each | the cluster, × |\n|--:|--:|--:|");
+    for (brokers, rounds) in apart {
+        println!("| {brokers} | {} | {:.2} |", rounds.rate(), ours[batches].times(&rounds));
+    }
     Ok(())
 }
 
@@ -190,20 +214,20 @@ fn fail_over(ours: &mut headwater::Cluster, kills: usize) -> Result<()> {
 
 fn shards(options: &Options, dir: &Path) -> Result<()> {
     println!(
-        "\n## By the number of shards: 64 callers of 100 B, 16 partitions\n\n| shards | records/s | idle CPU of a node |\n|--:|--:|--:|"
+        "\n## By the number of shards: 64 callers of 100 B\n\n| shards | records/s | idle CPU of a node |\n|--:|--:|--:|"
     );
     for shards in SHARDS {
-        let mut cluster = headwater::Cluster::start(dir, shards)?;
+        let mut cluster = headwater::Cluster::start(dir, shards, options.partitions)?;
         let idle = cluster.idle(Duration::from_secs(5))?;
-        println!("| {shards} | {:.0} | {idle:.2} % |", cluster.load(64, 100, options.time)?.per_second());
+        let mut rounds = Rounds::default();
+        for _ in 0..options.rounds {
+            rounds.add(cluster.load(Load { callers: 64, records: 1, bytes: 100, time: options.time })?);
+        }
+        println!("| {shards} | {} | {idle:.2} % |", rounds.rate());
     }
-    let mut many = headwater::Cluster::start(dir, 64)?;
+    let mut many = headwater::Cluster::start(dir, 64, options.partitions)?;
     println!("| 64 | | {:.2} % |", many.idle(Duration::from_secs(10))?);
     Ok(())
-}
-
-fn of(rate: &Option<Rate>, say: impl Fn(&Rate) -> String) -> String {
-    rate.as_ref().map_or_else(|| "–".into(), say)
 }
 
 fn micros(time: Duration) -> String {
