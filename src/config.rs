@@ -496,6 +496,20 @@ pub enum Acks {
     /// The record is on the disk: it survives a power cut. Syncs are shared by all who wait (group commit).
     #[default]
     Synced,
+    /// The record is on the disks of most nodes that vote on its partition: it survives the loss of any minority of
+    /// them. A cluster does that for every send; whoever counts on it says so here, and is refused with
+    /// [`Error::NoCluster`] by a broker that is in none. In a cluster of one node, that node is the majority.
+    ///
+    /// ```
+    /// use headwater::{Acks, Broker, Error};
+    /// # fn main() -> headwater::Result<()> {
+    /// let orders = Broker::in_memory()?.topic("orders").create()?;
+    /// let refused = orders.producer_builder().acks(Acks::Replicated).build().unwrap_err();
+    /// assert!(matches!(refused, Error::NoCluster { .. }));
+    /// # Ok(())
+    /// # }
+    /// ```
+    Replicated,
 }
 
 /// Where a consumer begins that has no position of its own yet. There is no default: both ends surprise somebody.

@@ -429,6 +429,16 @@ pub enum Error {
         "this node is no member of its cluster any more, and nobody ever is again under the same id: remove its data directory, and it can join as a new one"
     )]
     NotAMember,
+    /// Only a cluster can do that, and this broker is in none.
+    #[error(
+        "{what} needs a cluster, and this broker is in none: open it with `Broker::builder().cluster(..)` or `Broker::connect`; {way_out}"
+    )]
+    NoCluster {
+        /// What was asked for.
+        what: &'static str,
+        /// What can be done with one host.
+        way_out: &'static str,
+    },
     /// The time given ran out.
     #[error("{what} did not end within {after:?}; {way_out}")]
     Timeout {
@@ -527,6 +537,7 @@ impl Error {
                 | Self::UnknownPartition { .. }
                 | Self::NotAssigned { .. }
                 | Self::NoGroup
+                | Self::NoCluster { .. }
                 | Self::WrongType { .. }
                 | Self::InconsistentGroup { .. }
                 | Self::CommitAhead { .. }
@@ -584,6 +595,7 @@ impl Error {
             Self::Closed { .. } => "closed",
             Self::OutOfTouch => "out_of_touch",
             Self::NotAMember => "not_a_member",
+            Self::NoCluster { .. } => "no_cluster",
             Self::Timeout { .. } => "timeout",
             Self::Panicked { .. } => "panicked",
         }

@@ -147,7 +147,8 @@
 //!
 //! [`Acks::Synced`], the default: on the disk, there after a power cut. Threads that wait share one sync.
 //! [`Acks::Appended`]: in the page cache, there after the death of the process; the disk has it within
-//! [`flush_interval`](TopicBuilder::flush_interval). There is no ack that means less.
+//! [`flush_interval`](TopicBuilder::flush_interval). [`Acks::Replicated`]: on the disks of most nodes of a cluster,
+//! there after the loss of a host; refused by a broker that is alone. There is no ack that means less.
 //!
 //! ```
 //! # use headwater::{Acks, Broker, Record};

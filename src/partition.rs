@@ -681,7 +681,7 @@ impl Partition {
     pub(crate) fn wait_for(&self, acks: Acks, end: Offset) -> Result<()> {
         match acks {
             Acks::Appended => Ok(()),
-            Acks::Synced => self.log.sync_to(end),
+            Acks::Synced | Acks::Replicated => self.log.sync_to(end),
         }
     }
 

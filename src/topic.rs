@@ -10,7 +10,7 @@ use crate::auth::caller::Caller;
 use crate::auth::guard::Guard;
 use crate::auth::principal::Principal;
 use crate::auth::resource::{Operation, Resource};
-use crate::config::{OnDamage, TopicConfig};
+use crate::config::{Acks, OnDamage, TopicConfig};
 use crate::error::{Error, Result};
 use crate::fs::Fs;
 use crate::housekeeper::Housekeeper;
@@ -99,6 +99,17 @@ impl Home {
         let what = "this broker uses a cluster and is no member of it: queues, groups' administration, ACLs, quotas and \
                     ports for clients are to be had on its nodes";
         Err(Error::Unsupported { what: what.into() })
+    }
+
+    /// Refuses acks that would mean less here than they say.
+    ///
+    /// # Errors
+    /// [`Error::NoCluster`].
+    pub(crate) fn check_acks(&self, acks: Acks) -> Result<()> {
+        if acks != Acks::Replicated || self.replication.get().is_some() {
+            return Ok(());
+        }
+        Err(Error::NoCluster { what: "`Acks::Replicated`", way_out: "`Acks::Synced` is the most that one disk gives" })
     }
 
     /// Whether this is a node of a cluster, or has the directory of one.

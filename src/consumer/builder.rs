@@ -233,6 +233,7 @@ impl ConsumerBuilder {
     /// [`Error::UnknownTopic`], [`Error::Denied`], [`Error::InconsistentGroup`] if the group's members share it out
     /// otherwise, [`Error::InvalidConfig`] for limits of nothing or no topic, [`Error::OffsetOutOfRange`] for a start
     /// that no log has, [`Error::Closed`], and why a topic that was named cannot be opened.
+    /// [`Error::NoCluster`] for [`Acks::Replicated`] without one.
     pub fn build(self) -> Result<Consumer> {
         let refuse =
             |setting, limit: &str| Err(Error::InvalidConfig { setting, value: "0".into(), limit: limit.into() });
@@ -247,6 +248,9 @@ impl ConsumerBuilder {
         }
         if self.group.as_ref().is_some_and(|group| group.poll_timeout < Duration::from_millis(1)) {
             return refuse("max.poll.interval.ms", "at least 1 is allowed");
+        }
+        if let Some(broker) = &self.broker {
+            broker.registry().home().check_acks(self.commit_acks)?;
         }
         Consumer::new(self)
     }

@@ -120,7 +120,7 @@ impl Part {
         };
         let (end, refusal) = member.commit(commits)?;
         let offsets = member.offsets();
-        if acks == Acks::Synced {
+        if acks != Acks::Appended {
             offsets.keep_short();
             offsets.journal().sync_to(end)?;
         } else {
@@ -137,7 +137,7 @@ impl Part {
         };
         let (end, refusal) = member.commit(commits)?;
         member.offsets().keep_short_soon();
-        if acks == Acks::Synced {
+        if acks != Acks::Appended {
             member.offsets().journal().until_synced(end).await?;
         }
         refusal.map_or(Ok(()), Err)

@@ -275,7 +275,7 @@ impl Accumulator {
         open.unsettled.push(Arc::clone(&completion));
         open.has_news = true;
         self.partition.submit(Submission { bytes, count, max_timestamp, completion });
-        if self.collecting.acks == Acks::Synced && self.collecting.allows_threads {
+        if self.collecting.acks != Acks::Appended && self.collecting.allows_threads {
             self.partition.hurry_disk();
         }
     }

@@ -133,10 +133,11 @@ impl ProducerBuilder {
     /// # Errors
     /// [`Error::InvalidName`] for a name that is not one of a topic either; [`Error::InvalidConfig`] if the topic has
     /// 10,000 names; [`Error::Denied`]; [`Error::Closed`] once the broker is closed; [`Error::Io`],
-    /// [`Error::StorageFull`].
+    /// [`Error::StorageFull`]; [`Error::NoCluster`] for [`Acks::Replicated`] without one.
     pub fn build_idempotent(self, name: &str) -> Result<IdempotentProducer> {
         let Self { topic, acks, partitioner, on_throttle, .. } = self;
         let home = topic.home();
+        home.check_acks(acks)?;
         let permit = topic.caller().permit([(Operation::Write, topic.resource())])?;
         home.check_open()?;
         let identity = home.producer_ids.open(topic.id(), name)?;

@@ -159,7 +159,7 @@ impl ProducerBuilder {
     ///
     /// # Errors
     /// [`Error::InvalidConfig`] for a batch size outside its limits, [`Error::Denied`], [`Error::Closed`] once the
-    /// broker is closed.
+    /// broker is closed; [`Error::NoCluster`] for [`Acks::Replicated`] without one.
     pub fn build(self) -> Result<Producer> {
         const BATCH_BYTES_MIN: u32 = 512;
         if self.batch_bytes < BATCH_BYTES_MIN {
@@ -170,6 +170,7 @@ impl ProducerBuilder {
             });
         }
         let home = self.topic.home();
+        home.check_acks(self.acks)?;
         let permit = self.topic.caller().permit([(Operation::Write, self.topic.resource())])?;
         self.topic.check_open()?;
         let collecting = Collecting {

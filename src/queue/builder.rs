@@ -170,7 +170,7 @@ impl QueueBuilder {
     }
 
     /// When an ack counts as done. Default: [`Acks::Synced`]. With [`Acks::Appended`] a power cut may take acks back,
-    /// and their jobs are delivered again.
+    /// and their jobs are delivered again. [`Acks::Replicated`] is refused without a cluster: [`Error::NoCluster`].
     pub fn ack_acks(mut self, acks: Acks) -> Self {
         self.ack_acks = acks;
         self
@@ -188,6 +188,7 @@ impl QueueBuilder {
     /// The queue if it is open in this broker, and opens it otherwise.
     pub(crate) fn find_or_open(self) -> Result<Arc<Shared>> {
         let settings = self.settings()?;
+        self.broker.registry().home().check_acks(self.ack_acks)?;
         self.broker.registry().home().check_open()?;
         let directory = self.broker.queues(Directory::default);
         let mut opened = directory.opened.lock();

@@ -224,14 +224,16 @@ impl Shared {
     /// Waits until what the journal says is as safe as the settings ask for.
     pub(crate) fn wait_for(&self, end: Offset) -> Result<()> {
         match self.settings.ack_acks {
-            Acks::Synced if !seeded_bug!("queue_acks_before_sync") => self.table.journal().sync_to(end),
+            Acks::Synced | Acks::Replicated if !seeded_bug!("queue_acks_before_sync") => {
+                self.table.journal().sync_to(end)
+            }
             _ => Ok(()),
         }
     }
 
     /// As [`wait_for`](Self::wait_for), for tasks.
     pub(crate) async fn until_safe(&self, end: Offset) -> Result<()> {
-        if self.settings.ack_acks != Acks::Synced {
+        if self.settings.ack_acks == Acks::Appended {
             return Ok(());
         }
         self.table.journal().until_synced(end).await

@@ -7,6 +7,7 @@ mod random;
 mod report;
 mod simulation;
 
+mod acks;
 mod groups;
 mod operations;
 mod rules;

@@ -56,6 +56,8 @@ enum Safety {
     Synced,
     /// It survives the death of the process
     Appended,
+    /// It is on the disks of most nodes; refused without a cluster
+    Replicated,
 }
 
 impl Sync {
@@ -63,6 +65,7 @@ impl Sync {
         match self.acks {
             Safety::Synced => Acks::Synced,
             Safety::Appended => Acks::Appended,
+            Safety::Replicated => Acks::Replicated,
         }
     }
 }

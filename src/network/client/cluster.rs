@@ -8,6 +8,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use super::Client;
 use super::link::ClientError;
 use super::topics::at;
+use crate::network::kafka::error_code;
 use crate::network::kafka::messages::metadata::{
     DescribeClusterRequest, DescribeClusterResponse, UnregisterBrokerRequest, UnregisterBrokerResponse,
 };
@@ -64,6 +65,24 @@ impl Client {
         }
         nodes.sort_by_key(|node| node.id);
         Ok(ClusterListing { id: in_hex(&told.cluster_id), nodes })
+    }
+
+    /// Refuses a broker that is alone, which would answer `acks=all` when its one disk has the records. Only the nodes of
+    /// a cluster have names.
+    pub(super) fn check_cluster(&mut self) -> Result<(), ClientError> {
+        if !self.is_cluster {
+            let answer = self.ask(None, &DescribeClusterRequest::default(), 0)?;
+            let told: DescribeClusterResponse<'_> = answer.read()?;
+            ClientError::check(told.error_code, told.error_message.as_deref(), || "asking for the cluster".into())?;
+            self.is_cluster = told.brokers.iter().any(|broker| broker.rack.is_some());
+        }
+        if self.is_cluster {
+            return Ok(());
+        }
+        let reason = "the broker is in no cluster; `--acks synced` is the most that one disk gives";
+        ClientError::check(error_code::INVALID_REQUIRED_ACKS, Some(reason), || {
+            "sending with `--acks replicated`".into()
+        })
     }
 
     /// Has a node leave its cluster for good: first others take over what it has. It may be gone already. From here on

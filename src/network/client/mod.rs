@@ -57,6 +57,8 @@ pub struct Client {
     /// Counts the calls that sent something: records without a key go to another partition each time.
     sent: u32,
     numbering: Option<Numbering>,
+    /// Whether the broker is known to be a node of a cluster.
+    is_cluster: bool,
 }
 
 impl Client {
@@ -70,7 +72,7 @@ impl Client {
     pub fn connect(addresses: Vec<String>, dial: Dial, login: Option<Login>) -> Result<Self, ClientError> {
         let (seeds, nodes, links, topics) = (addresses, BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let (seed, numbering) = (String::new(), None);
-        let mut client = Self { dial, login, seeds, seed, nodes, links, topics, sent: 0, numbering };
+        let mut client = Self { dial, login, seeds, seed, nodes, links, topics, sent: 0, numbering, is_cluster: false };
         client.find(&client.seeds.clone())?;
         Ok(client)
     }

@@ -98,6 +98,9 @@ impl Client {
 
     fn go_on(&mut self, sending: &mut Sending<'_>) -> Result<(), ClientError> {
         let Sending { topic, records, .. } = *sending;
+        if sending.acks == Acks::Replicated {
+            self.check_cluster()?;
+        }
         let limit = self.batch_bytes(topic)?;
         if sending.waiting.is_none() {
             sending.waiting = Some(self.spread(topic, records)?);
@@ -168,7 +171,7 @@ impl Client {
             });
             let partition_data = data.collect();
             let request = ProduceRequest {
-                acks: if *acks == Acks::Synced { -1 } else { 1 },
+                acks: if *acks != Acks::Appended { -1 } else { 1 },
                 timeout_ms: PATIENCE_MS,
                 topic_data: vec![TopicProduceData {
                     name: topic.as_str().into(),

@@ -1,0 +1,42 @@
+//! A program that counts on several hosts is started with one, and is told that its records are replicated.
+
+use std::time::Duration;
+
+use headwater::{Acks, Broker, Error, Record, Start};
+
+use super::{addresses, numbers, open};
+
+const PATIENCE: Duration = Duration::from_secs(30);
+
+#[test]
+fn a_broker_that_is_alone_refuses_replicated_acks_wherever_acks_are_taken() {
+    let broker = Broker::in_memory().expect("a broker");
+    let producer = broker.topic("orders").create().expect("made").producer_builder().acks(Acks::Replicated);
+    for refused in [
+        producer.clone().build().err(),
+        producer.build_idempotent("till").err(),
+        broker.consumer("billing", Start::Earliest).topics(["orders"]).commit_acks(Acks::Replicated).build().err(),
+        broker.queue("mailers").topic("orders").ack_acks(Acks::Replicated).build().err(),
+    ] {
+        assert!(matches!(refused, Some(Error::NoCluster { .. })), "{refused:?}");
+    }
+}
+
+#[test]
+fn a_cluster_takes_replicated_acks_from_nodes_and_from_programs_that_are_no_members() {
+    let seeds = addresses(2);
+    let nodes = [open("a", &seeds[0], &seeds), open("b", &seeds[1], &seeds)];
+    nodes[0].topic("orders").create().expect("made");
+    let remote = Broker::connect(&seeds).insecure().open().expect("reached");
+    for (broker, number) in [(&nodes[0], 0_u32), (&remote, 1)] {
+        let orders = broker.topic("orders").open_or_create().expect("there");
+        let mut producer = orders.producer_builder().acks(Acks::Replicated).build().expect("a producer");
+        producer.send(Record::new(&number.to_be_bytes())).expect("sent");
+        let billing = broker.consumer("billing", Start::Earliest).topics(["orders"]).commit_acks(Acks::Replicated);
+        let mut billing = billing.build().expect("a member");
+        billing.poll(PATIENCE).expect("polled").expect("a record").commit().expect("committed");
+    }
+    assert_eq!(numbers(&nodes[1], "orders", 2), [0, 1]);
+    let mailers = nodes[0].queue("mailers").topic("orders").ack_acks(Acks::Replicated).build().expect("a queue");
+    mailers.take(PATIENCE).expect("taken").expect("a job").ack().expect("acked");
+}
