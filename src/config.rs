@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::error::{Error, Result};
-use crate::types::TopicName;
+use crate::types::{TopicId, TopicName};
 
 /// What holds for one topic: decided when it is created, kept with it, and [altered](crate::Topic::alter) later.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -46,6 +46,10 @@ pub struct TopicConfig {
     pub delete_retention: Duration,
     /// Who gives way first when the broker's disk budget is spent: the topic with the lower number. Default: 0.
     pub disk_priority: u8,
+    /// Whether it takes atomic batches. A cluster then has all its partitions in the first shard, beside the groups'
+    /// offsets: on every node, and led by one. Fixed when the topic is created. Default: no.
+    #[doc(alias = "atomic.batches")]
+    pub atomic_batches: bool,
 }
 
 /// What a topic lets go of: whole segments, oldest first, as soon as one of the limits given says so. Each partition
@@ -157,6 +161,7 @@ impl Default for TopicConfig {
             min_compaction_lag: Duration::ZERO,
             delete_retention: Duration::from_secs(86_400),
             disk_priority: 0,
+            atomic_batches: false,
         }
     }
 }
@@ -311,11 +316,27 @@ impl TopicConfig {
         Ok(())
     }
 
+    /// The id of a new topic with these settings, from a number that was drawn.
+    pub(crate) fn id_from(&self, drawn: u128) -> TopicId {
+        match TopicId(drawn) {
+            _ if self.atomic_batches => TopicId(drawn & !TopicId::SHARD_BITS),
+            id if id.is_in_first_shard() => TopicId(drawn | 1),
+            id => id,
+        }
+    }
+
     /// Checks that a topic can have these settings after others.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] if it would lose partitions.
+    /// [`Error::InvalidConfig`] if it would lose partitions, or they would have to move to other shards.
     pub(crate) fn check_after(&self, before: &Self, topic: &TopicName) -> Result<()> {
+        if self.atomic_batches != before.atomic_batches {
+            return Err(Error::InvalidConfig {
+                setting: "atomic.batches",
+                value: self.atomic_batches.to_string(),
+                limit: format!("it stays as it was when {topic} was created; create another topic"),
+            });
+        }
         if self.partitions >= before.partitions {
             return Ok(());
         }
@@ -358,7 +379,7 @@ struct Setting {
     show: fn(&TopicConfig) -> Option<String>,
 }
 
-const SETTINGS: [Setting; 15] = [
+const SETTINGS: [Setting; 16] = [
     Setting {
         name: "partitions",
         expects: "a whole number",
@@ -467,6 +488,13 @@ const SETTINGS: [Setting; 15] = [
         expects: "a whole number from 0 to 255",
         parse: |config, text| text.parse().ok().map(|n| config.disk_priority = n),
         show: |config| Some(config.disk_priority.to_string()),
+    },
+    Setting {
+        name: "atomic.batches",
+        expects: "`true` or `false`",
+        parse: |config, text| text.parse().ok().map(|is| config.atomic_batches = is),
+        // Left out where it is off: a release that does not know it can then read the list of topics (F-3).
+        show: |config| config.atomic_batches.then(|| true.to_string()),
     },
 ];
 
@@ -639,6 +667,7 @@ mod tests {
             min_compaction_lag: Duration::from_secs(3),
             delete_retention: Duration::from_secs(4),
             disk_priority: 5,
+            atomic_batches: true,
             ..Default::default()
         };
         let mut read = TopicConfig::default();

@@ -129,7 +129,7 @@ impl Registry {
             return Err(Error::TooManyTopics { topic: name.to_string(), limit });
         }
         let fs = &self.home.fs;
-        let id = TopicId((u128::from(fs.random()) << 64) | u128::from(fs.random()));
+        let id = config.id_from((u128::from(fs.random()) << 64) | u128::from(fs.random()));
         let config = Arc::new(config.clone());
         if let Some(replication) = self.home.replication.get() {
             drop(topics);

@@ -107,6 +107,13 @@ impl TopicBuilder {
         self
     }
 
+    /// Has the topic take atomic batches: see [`TopicConfig::atomic_batches`]. It cannot be altered later.
+    #[doc(alias = "atomic.batches")]
+    pub fn atomic_batches(mut self) -> Self {
+        self.config.atomic_batches = true;
+        self
+    }
+
     /// All settings at once, for example as they were read from text.
     pub fn config(mut self, config: TopicConfig) -> Self {
         self.max_message_bytes = Some(config.max_message_bytes);

@@ -99,6 +99,17 @@ impl serde::Serialize for TopicName {
 #[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
 pub struct TopicId(pub u128);
 
+impl TopicId {
+    /// All are zero where a topic takes atomic batches, and only there (F-3).
+    pub(crate) const SHARD_BITS: u128 = (1 << 32) - 1;
+
+    /// Whether a cluster has all its partitions in the first shard. The id says so, since that must be known without the
+    /// list of topics, which may be behind, or have let go of it.
+    pub(crate) fn is_in_first_shard(self) -> bool {
+        self.0 & Self::SHARD_BITS == 0
+    }
+}
+
 impl fmt::Display for TopicId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.0)

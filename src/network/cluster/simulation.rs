@@ -15,7 +15,7 @@ pub use crate::network::peer::net::{Acceptor, BoxFuture, Net, Stream};
 use crate::network::raft::command::Item;
 use crate::network::raft::runtime;
 use crate::replication::Change;
-use crate::types::{TopicId, TopicName};
+use crate::types::TopicName;
 
 /// Has all dice that are thrown in this thread follow from `seed`: with them elections begin.
 pub fn load_dice(seed: u64) {
@@ -50,7 +50,7 @@ pub async fn create_topic(broker: &Broker, name: &str, config: TopicConfig) -> R
     config.check()?;
     let cluster = broker.cluster()?;
     let node = cluster.node()?;
-    let (name, id, config) = (TopicName::new(name)?, TopicId(node.draw()), Arc::new(config));
+    let (name, id, config) = (TopicName::new(name)?, config.id_from(node.draw()), Arc::new(config));
     node.decide(0, Item::from(Change::Create { name, id, config })).await.map(drop)
 }
 

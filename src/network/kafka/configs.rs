@@ -139,7 +139,7 @@ fn kind(name: &str) -> Kind {
         "segment.bytes" | "max.message.bytes" | "disk.priority" => Kind::Int,
         "cleanup.policy" => Kind::List,
         "min.cleanable.dirty.ratio" => Kind::Double,
-        "retention.consumed" => Kind::Boolean,
+        "retention.consumed" | "atomic.batches" => Kind::Boolean,
         _ => Kind::Long,
     }
 }
@@ -152,6 +152,11 @@ fn entries(config: &TopicConfig) -> impl Iterator<Item = (&'static str, String)>
         ("never", _) => (name, "-1".into()),
         _ => (name, value),
     })
+}
+
+/// All settings with their defaults, in the same order: also the last, which is not listed where it is off.
+fn defaults() -> impl Iterator<Item = (&'static str, String)> {
+    entries(&TopicConfig::default()).chain([("atomic.batches", false.to_string())])
 }
 
 const PARTITIONS: &str = "partitions";
@@ -201,8 +206,7 @@ fn change_one(config: &mut TopicConfig, name: &str, change: Change) -> Result<()
             _ => Ok(()),
         };
     }
-    let known = || entries(&TopicConfig::default());
-    let Some((_, default)) = known().find(|(known, _)| *known == name) else {
+    let Some((_, default)) = defaults().find(|(known, _)| *known == name) else {
         return refuse(format!("Unknown topic config name: {name}"));
     };
     let value = match change {
@@ -314,8 +318,7 @@ fn topic_config(registry: &Registry, name: &str) -> Result<Arc<TopicConfig>, Ref
 }
 
 fn topic_entries(config: &TopicConfig) -> impl Iterator<Item = DescribeConfigsResourceResult<'static>> {
-    let defaults = entries(&TopicConfig::default());
-    let settings = entries(config).zip(defaults).map(|((name, value), (_, default))| {
+    let settings = entries(config).zip(defaults()).map(|((name, value), (_, default))| {
         let source = if value == default { DEFAULT } else { SET_FOR_THE_TOPIC };
         let mut entry = entry(name, &value, source, kind(name));
         if source != DEFAULT {
