@@ -439,6 +439,14 @@ pub enum Error {
         /// What can be done with one host.
         way_out: &'static str,
     },
+    /// The topic was not created for atomic batches.
+    #[error(
+        "topic {topic} takes no atomic batches, since its partitions are spread over shards; create one with `atomic_batches()` (atomic.batches=true)"
+    )]
+    NotAtomic {
+        /// The topic.
+        topic: String,
+    },
     /// The time given ran out.
     #[error("{what} did not end within {after:?}; {way_out}")]
     Timeout {
@@ -538,6 +546,7 @@ impl Error {
                 | Self::NotAssigned { .. }
                 | Self::NoGroup
                 | Self::NoCluster { .. }
+                | Self::NotAtomic { .. }
                 | Self::WrongType { .. }
                 | Self::InconsistentGroup { .. }
                 | Self::CommitAhead { .. }
@@ -596,6 +605,7 @@ impl Error {
             Self::OutOfTouch => "out_of_touch",
             Self::NotAMember => "not_a_member",
             Self::NoCluster { .. } => "no_cluster",
+            Self::NotAtomic { .. } => "not_atomic",
             Self::Timeout { .. } => "timeout",
             Self::Panicked { .. } => "panicked",
         }

@@ -27,6 +27,8 @@ use crate::error::{Error, Result};
 use crate::journal::claim::Claim;
 use crate::log::writer::Appending;
 use crate::log::{Cursor, Fetched, Log};
+#[cfg(feature = "network")]
+use crate::parcel::{ATOMIC_COMMIT_BYTES_MAX, Parcel};
 use crate::partition::{Partition, until_durable};
 use crate::record::Record;
 use crate::registry::Registry;
@@ -97,6 +99,15 @@ pub(crate) struct Change {
     pub(crate) key: Vec<u8>,
     /// `None`: nothing any more.
     pub(crate) value: Option<Vec<u8>>,
+}
+
+impl Change {
+    fn record(&self) -> Record<'_> {
+        match &self.value {
+            Some(value) => Record::new(value).key(&self.key),
+            None => Record::tombstone(&self.key),
+        }
+    }
 }
 
 /// Why a record cannot be read into the table.
@@ -252,16 +263,35 @@ impl Journal {
         self.append_where(Some(at), changes)
     }
 
+    /// As [`append`](Self::append), in one decision with parcels for other logs. The changes are one batch.
+    ///
+    /// # Errors
+    /// [`Error::InvalidRecord`] without changes, or with more than a batch beside parcels may have;
+    /// [`Error::NotCoordinator`], and as an append. Nothing is under way then.
+    #[cfg(feature = "network")]
+    pub(crate) fn append_with(&self, changes: impl IntoIterator<Item = Change>, parcels: &[Parcel]) -> Result<Offset> {
+        let claim =
+            self.claim().ok_or_else(|| Error::NotCoordinator { what: self.partition.name().topic.to_string() })?;
+        let (mut builder, now) = (BatchBuilder::new(), self.clock.now());
+        let all_fit = changes
+            .into_iter()
+            .all(|change| builder.push(&change.record(), now).is_ok() && builder.len() <= ATOMIC_COMMIT_BYTES_MAX);
+        if builder.is_empty() || !all_fit {
+            return Err(Error::InvalidRecord { what: "the commit of an atomic batch is empty or too large".into() });
+        }
+        let count = builder.count();
+        let end = claim.append_with(Parcel::new(self.log().place(), &mut builder), parcels)?;
+        self.count.lock().records += u64::from(count);
+        Ok(end)
+    }
+
     fn append_where(&self, at: Option<Offset>, changes: impl IntoIterator<Item = Change>) -> Result<Offset> {
         let mut builder = self.builder.lock();
         builder.clear(); // of what could not be appended
         let now = self.clock.now();
         let mut end = at.unwrap_or_else(|| self.end());
-        for Change { key, value } in changes {
-            let record = match &value {
-                Some(value) => Record::new(value).key(&key),
-                None => Record::tombstone(&key),
-            };
+        for change in changes {
+            let record = change.record();
             let len = batch::encoded_len(&record);
             self.check_len(len)?;
             if !builder.is_empty() && builder.len() + len > BATCH_BYTES {

@@ -429,6 +429,8 @@ pub(crate) mod auth;
 pub(crate) mod quota;
 pub(crate) mod producer_state;
 pub(crate) mod submission;
+#[cfg(feature = "network")]
+pub(crate) mod parcel;
 pub(crate) mod replication;
 pub(crate) mod partition;
 pub(crate) mod meta;
@@ -459,6 +461,8 @@ pub(crate) mod network;
 
 // ── Face ──
 pub mod docs;
+#[cfg(all(test, feature = "network"))]
+mod atomic_tests;
 #[cfg(all(test, feature = "network"))]
 mod foreign_tests;
 // What the targets of fuzz/ run; only builds for them have it.
@@ -506,6 +510,8 @@ pub use network::{
 #[cfg(feature = "network")]
 #[doc(hidden)]
 pub use network::simulation;
+#[cfg(feature = "network")]
+pub use producer::atomic::{AtomicBatch, AtomicBatchError};
 pub use producer::{
     IdempotentProducer, KeyPartitioner, Partitioner, Producer, ProducerBuilder, RecordMetadata, SendBatchError, Stored,
     Ticket,

@@ -12,6 +12,8 @@ use crate::config::TopicConfig;
 use crate::error::Result;
 use crate::log::remote::Remote;
 use crate::log::writer::Appending;
+#[cfg(feature = "network")]
+use crate::parcel::Parcel;
 use crate::submission::{Completion, Submission};
 use crate::time::{Clock, Deadline};
 use crate::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
@@ -24,6 +26,11 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
     /// Has a batch appended by all, at `expected` and nowhere else if that is given. It does not wait: the completion
     /// is told what has come of it.
     fn submit(&self, shard: u32, place: Place, expected: Option<Offset>, submission: Submission);
+
+    /// The same for batches of the first shard: all of them, or none if the first would not lie at `expected`. The
+    /// completion is told of the first.
+    #[cfg(feature = "network")]
+    fn submit_atomic(&self, expected: Option<Offset>, parcels: Vec<Parcel>, completion: Arc<Completion>);
 
     /// Has something else changed, and waits until it is so here. Whether it is: it is not if another change came first
     /// that this one did not know of.

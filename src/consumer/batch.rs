@@ -14,7 +14,7 @@ use crate::types::{PartitionId, TopicName};
 /// cannot fail: every batch was checked when it was polled.
 #[must_use = "what is not looked at was polled in vain"]
 pub struct Batch<'a> {
-    consumer: &'a mut Consumer,
+    pub(super) consumer: &'a mut Consumer,
 }
 
 impl<'a> Batch<'a> {

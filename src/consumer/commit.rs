@@ -68,7 +68,7 @@ impl Committer {
     }
 }
 
-fn commits(done: &[&Done]) -> Vec<Commit> {
+pub(super) fn commits(done: &[&Done]) -> Vec<Commit> {
     let commit =
         |done: &&Done| Commit { topic: done.topic, partition: done.partition.name().partition, offset: done.offset };
     done.iter().map(commit).collect()

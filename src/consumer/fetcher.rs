@@ -464,6 +464,20 @@ impl Fetcher {
         let found = self.assigned.iter_mut().find(|assigned| assigned.partition.name() == partition);
         found.ok_or_else(|| not_assigned(partition))
     }
+
+    /// Has the next poll lend again what is on loan.
+    #[cfg(feature = "network")]
+    pub(crate) fn lend_again(&mut self) {
+        // Backwards: the first record of each partition has the last word.
+        for entry in self.entries.iter().rev() {
+            let assigned = &mut self.assigned[self.batches[entry.batch as usize].from];
+            (assigned.position, assigned.rest) = (entry.offset, None);
+        }
+        for at in &self.touched {
+            let assigned = &mut self.assigned[*at];
+            assigned.cursor.seek(assigned.position);
+        }
+    }
 }
 
 fn not_assigned(partition: &TopicPartition) -> Error {

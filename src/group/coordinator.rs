@@ -112,6 +112,7 @@ const GONE_MAX: usize = 1024;
 const STALLED: &str = "it had not polled for longer than max.poll.interval.ms";
 const HELD_ON: &str = "it had not given up its revoked partitions within the rebalance timeout";
 const REPLACED: &str = "another consumer took its static name";
+const REFUSED: &str = "its atomic batch was refused, as for a partition that it has lost; its next poll joins anew";
 const LEFT: &str = "it left";
 const UNKNOWN: &str = "it is not known here";
 /// Why a member is none any more whose group another host coordinates by now.
@@ -119,7 +120,7 @@ pub(crate) const MOVED: &str = "another node of the cluster coordinates the grou
 
 /// The same words as this coordinator has, for those that another host's has used.
 pub(crate) fn reason(words: &str) -> &'static str {
-    let known = [STALLED, HELD_ON, REPLACED, LEFT, MOVED];
+    let known = [STALLED, HELD_ON, REPLACED, REFUSED, LEFT, MOVED];
     known.into_iter().find(|known| *known == words).unwrap_or(UNKNOWN)
 }
 
@@ -304,6 +305,15 @@ impl Coordinator {
             self.remove(id, LEFT);
             self.share_out(now);
         }
+    }
+
+    /// Evicts a member whose atomic batch was refused, unless it is gone already. What it is to be told.
+    pub(crate) fn refuse(&mut self, now: Duration, id: MemberId) -> Error {
+        if self.is_here(id) {
+            self.remove(id, REFUSED);
+            self.share_out(now);
+        }
+        self.evicted(id)
     }
 
     /// Evicts who has not polled or not released for too long, and ends the keeping of places; returns the evicted.

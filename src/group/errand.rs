@@ -6,6 +6,8 @@ use crate::error::{Error, Result};
 use crate::group::coordinator::{MOVED, reason};
 use crate::group::offsets::Commit;
 use crate::group::topics::TopicIdPartition;
+#[cfg(feature = "network")]
+use crate::parcel::Parcel;
 use crate::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 
 /// How somebody comes to a group.
@@ -29,6 +31,9 @@ pub(crate) enum Errand {
     Begin(TopicIdPartition, Offset),
     /// With what is noted beside.
     Commit(Vec<Commit>, String),
+    /// With an atomic batch: all of both, or nothing.
+    #[cfg(feature = "network")]
+    CommitWith(Vec<Commit>, Vec<Parcel>),
 }
 
 /// What a member says. Nothing is waited for on the way: so whatever is not heard of is said again.

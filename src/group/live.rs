@@ -16,6 +16,8 @@ use crate::group::offsets::{Commit, Note, Offsets};
 use crate::group::topics::{TopicIdPartition, TopicShape, Topics};
 use crate::log::worker::Worker;
 use crate::meta::Entry;
+#[cfg(feature = "network")]
+use crate::parcel::{Parcel, check_parcels};
 use crate::registry::Registry;
 use crate::ring::Notify;
 use crate::sync::plain::Mutex;
@@ -387,6 +389,21 @@ impl Membership {
         self.group.with(|state, _| {
             let (allowed, refusal) = state.allow(self.id, commits)?;
             Ok((self.group.offsets.commit(&self.group.name, &allowed)?, refusal))
+        })
+    }
+
+    /// Commits in one decision with parcels, if all partitions are this member's. What is to be waited for.
+    ///
+    /// # Errors
+    /// [`Error::Evicted`], whatever was wrong: nothing was noted or sent.
+    #[cfg(feature = "network")]
+    pub(crate) fn commit_with(&self, commits: &[Commit], parcels: &[Parcel]) -> Result<Offset> {
+        let checked = check_parcels(parcels);
+        self.group.with(|state, now| {
+            let may_commit = |commit: &Commit| state.coordinator.may_commit(self.id, (commit.topic, commit.partition));
+            let allowed = checked.and_then(|()| commits.iter().try_for_each(may_commit));
+            let noted = allowed.and_then(|()| self.group.offsets.commit_with(&self.group.name, commits, parcels));
+            noted.map_err(|_| state.coordinator.refuse(now, self.id))
         })
     }
 

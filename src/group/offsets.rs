@@ -10,6 +10,8 @@ use crate::group::entry::{Entry, Key};
 use crate::group::topics::TopicIdPartition;
 use crate::housekeeper::Housekeeper;
 use crate::journal::{Journal, Strange};
+#[cfg(feature = "network")]
+use crate::parcel::Parcel;
 use crate::registry::Registry;
 use crate::sync::plain::{Mutex, MutexGuard};
 use crate::sync::yield_now;
@@ -185,6 +187,21 @@ impl Offsets {
         let committed_at = self.clock.now().max(table.latest);
         let entries: Vec<_> = notes.iter().map(|note| note.entry(&group, committed_at)).collect();
         self.apply(&mut table, entries)
+    }
+
+    /// As [`commit`](Self::commit), in one decision with parcels.
+    ///
+    /// # Errors
+    /// As [`Journal::append_with`].
+    #[cfg(feature = "network")]
+    pub(crate) fn commit_with(&self, group: &str, commits: &[Commit], parcels: &[Parcel]) -> Result<Offset> {
+        let group: Arc<str> = group.into();
+        let mut table = self.table.lock();
+        let committed_at = self.clock.now().max(table.latest);
+        let entries: Vec<_> = commits.iter().map(|commit| Note::from(*commit).entry(&group, committed_at)).collect();
+        let end = self.journal.append_with(entries.iter().map(Entry::encode), parcels)?;
+        entries.into_iter().for_each(|entry| table.read(entry));
+        Ok(end)
     }
 
     /// Takes out everything a group has committed.

@@ -251,12 +251,20 @@ impl Away {
     /// # Errors
     /// As [`sync`](Self::sync).
     pub(crate) fn commit(&self, commits: &[Commit], metadata: &'static str) -> Result<Arc<Outcome>> {
+        self.send_commit(Errand::Commit(commits.to_vec(), metadata.into()))
+    }
+
+    /// Sends an errand that commits.
+    ///
+    /// # Errors
+    /// As [`sync`](Self::sync).
+    pub(crate) fn send_commit(&self, errand: Errand) -> Result<Arc<Outcome>> {
         let outcome = Arc::new(Outcome { known: OnceLock::new(), news: Notify::new() });
         let theirs = Arc::clone(&outcome);
         self.send(|state| {
             let number = state.first + state.errands.len() as u64;
             state.commits.insert(number, theirs);
-            Errand::Commit(commits.to_vec(), metadata.into())
+            errand
         })?;
         Ok(outcome)
     }
@@ -354,7 +362,8 @@ impl Post {
             state.revoke.extend(revoke);
             for (number, outcome) in commits {
                 let at = number.checked_sub(state.first).and_then(|at| usize::try_from(at).ok());
-                if let (Some(Errand::Commit(commits, _)), Ok(())) = (at.and_then(|at| state.errands.get(at)), &outcome)
+                if let (Some(Errand::Commit(commits, _) | Errand::CommitWith(commits, _)), Ok(())) =
+                    (at.and_then(|at| state.errands.get(at)), &outcome)
                 {
                     for Commit { topic, partition, offset } in commits.clone() {
                         let granted = state.granted.entry((topic, partition));

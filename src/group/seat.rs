@@ -94,6 +94,9 @@ impl Seat {
                     };
                     state.commits.insert(number, commitment);
                 }
+                (Errand::CommitWith(commits, parcels), Reader::Member(member)) => {
+                    state.commits.insert(number, Commitment::Noted(member.commit_with(commits, parcels)?, None));
+                }
                 (Errand::Subscribe(topics), Reader::Member(member)) => member.subscribe(topics.clone())?,
                 (Errand::Release(places), Reader::Member(member)) => member.release(places),
                 (Errand::Begin(place, offset), Reader::Member(member)) => {
@@ -111,7 +114,8 @@ impl Seat {
         while let Some((number, end, refusal)) = self.on_the_way() {
             let offsets = self.reader.offsets();
             let synced = offsets.journal().until_synced(end).await;
-            let outcome = synced.map_err(Refused::from).and_then(|()| refusal.map_or(Ok(()), Err));
+            // The claim is lost then: it takes no later commit, and the groups end with it.
+            let outcome = synced.map_err(|_| Refused::NotCoordinator).and_then(|()| refusal.map_or(Ok(()), Err));
             self.state.lock().commits.insert(number, Commitment::Known(outcome));
             offsets.keep_short_soon();
         }

@@ -11,6 +11,8 @@ use std::sync::Arc;
 use crate::batch::filler;
 use crate::error::{Error, Result};
 use crate::log::writer::Appending;
+#[cfg(feature = "network")]
+use crate::parcel::Parcel;
 use crate::partition::Partition;
 use crate::submission::{Completion, Submission};
 use crate::sync::plain::Mutex;
@@ -81,6 +83,25 @@ impl Claim {
     /// # Errors
     /// [`Error::NotCoordinator`] once somebody else has claimed the log; why an earlier batch was lost.
     pub(crate) fn append(&self, bytes: Vec<u8>, count: u32, max_timestamp: Timestamp) -> Result<Offset> {
+        self.give_away(count, |at, completion| {
+            self.partition.submit_at(at, Submission { bytes, count, max_timestamp, completion });
+        })
+    }
+
+    /// The same, with parcels that are appended if that batch is, and only then.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append).
+    #[cfg(feature = "network")]
+    pub(crate) fn append_with(&self, batch: Parcel, parcels: &[Parcel]) -> Result<Offset> {
+        let replicated = self.partition.replicated().expect("only a log that others have is claimed");
+        self.give_away(batch.count, |at, completion| {
+            replicated.by.submit_atomic(Some(at), [&[batch], parcels].concat(), completion);
+        })
+    }
+
+    /// Has so many records submitted, to lie right behind the last.
+    fn give_away(&self, count: u32, submit: impl FnOnce(Offset, Arc<Completion>)) -> Result<Offset> {
         let mut state = self.state.lock();
         loop {
             state.settle();
@@ -94,8 +115,7 @@ impl Claim {
             oldest.done().wait(Deadline::never(), || oldest.is_known().then_some(()));
         }
         let completion = Arc::new(Completion::new());
-        let theirs = Arc::clone(&completion);
-        self.partition.submit_at(state.end, Submission { bytes, count, max_timestamp, completion: theirs });
+        submit(state.end, Arc::clone(&completion));
         state.end += u64::from(count);
         let end = state.end;
         state.under_way.push_back((end, completion));

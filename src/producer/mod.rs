@@ -4,6 +4,8 @@ pub(crate) mod partitioner;
 pub(crate) mod accumulator;
 pub(crate) mod ticket;
 pub(crate) mod idempotent;
+#[cfg(feature = "network")]
+pub(crate) mod atomic;
 
 use std::fmt;
 use std::sync::Arc;

@@ -208,6 +208,11 @@ impl<'a, T, C: Codec<T>> TypedBatch<'a, T, C> {
     pub fn untyped(&self) -> &Batch<'a> {
         &self.batch
     }
+
+    /// The same for good: to commit it with an atomic batch, say.
+    pub fn into_untyped(self) -> Batch<'a> {
+        self.batch
+    }
 }
 
 impl<'b, T, C: Codec<T>> IntoIterator for &'b TypedBatch<'_, T, C> {

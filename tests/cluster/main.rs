@@ -8,6 +8,7 @@ mod report;
 mod simulation;
 
 mod acks;
+mod atomic;
 mod groups;
 mod operations;
 mod rules;

@@ -26,8 +26,9 @@ use crate::network::future::unless;
 use crate::network::peer::{CallError, Lane, Peers};
 use crate::network::raft::command::{Origin, RawPlace};
 use crate::network::raft::{NodeId, ShardId};
+use crate::parcel::Parcel;
 use crate::replication::{Change, Place, Replica, Replication};
-use crate::submission::Submission;
+use crate::submission::{Completion, Submission};
 use crate::sync::plain::Mutex;
 use crate::types::{Offset, Timestamp, TopicPartition};
 
@@ -213,6 +214,10 @@ impl fmt::Debug for Guide {
 impl Replication for Guide {
     fn submit(&self, shard: u32, place: Place, expected: Option<Offset>, submission: Submission) {
         self.proposals.submit(shard, place, expected, submission);
+    }
+
+    fn submit_atomic(&self, expected: Option<Offset>, parcels: Vec<Parcel>, completion: Arc<Completion>) {
+        self.proposals.submit_atomic(expected, parcels, completion);
     }
 
     fn change(&self, shard: u32, change: Change) -> Result<bool> {

@@ -15,6 +15,7 @@ use crate::error::{Error, Result};
 use crate::network::raft::ShardId;
 use crate::network::raft::command::{Decided, Item};
 use crate::network::raft::machine::Places;
+use crate::parcel::Parcel;
 use crate::replication::{Change, Place, Replica, Replication};
 use crate::ring::Notify;
 use crate::submission::{Completion, Submission};
@@ -324,7 +325,7 @@ impl Line {
 
 /// Which of so many shards decides on a partition.
 pub(crate) fn shard_of(topic: &str, (id, partition): Place, shards: usize) -> ShardId {
-    if topic.starts_with("__") {
+    if topic.starts_with("__") || id.is_in_first_shard() {
         return 0;
     }
     // The id is drawn, so its lowest bits are as good as any hash; a topic's partitions go to one after the other.
@@ -355,6 +356,11 @@ impl Replication for Proposals {
         let (place, batch) = ((place.0.0, place.1), Bytes::from(bytes));
         let item = Item::Append { place, expected, count, max_timestamp: max_timestamp.0, batch };
         self.put(shard, item, Asker::Batch { completion, count });
+    }
+
+    fn submit_atomic(&self, expected: Option<Offset>, parcels: Vec<Parcel>, completion: Arc<Completion>) {
+        let count = parcels.first().map_or(0, |first| first.count);
+        self.put(0, Item::Atomic { expected, parcels }, Asker::Batch { completion, count });
     }
 
     fn change(&self, shard: u32, change: Change) -> Result<bool> {

@@ -23,6 +23,7 @@ use crate::network::raft::command::{Command, Item, Origin, RawPlace, place, sett
 use crate::network::raft::runtime::blocking;
 use crate::network::raft::store::REQUEST_BYTES;
 use crate::network::raft::{Raft, ShardId};
+use crate::parcel::check_parcels;
 use crate::partition::Partition;
 use crate::types::Offset;
 
@@ -44,6 +45,9 @@ fn refused(error: Error) -> Fault {
 fn checked(mut items: Vec<Item>) -> Result<Vec<Item>> {
     let mut unpacked_left = UNPACKED_BYTES;
     for item in &mut items {
+        if let Item::Atomic { parcels, .. } = item {
+            check_parcels(parcels)?;
+        }
         // Other items are refused where they are done, by each node alike.
         let Item::Append { count, max_timestamp, batch, .. } = item else { continue };
         let mut bytes = Vec::from(std::mem::take(batch));

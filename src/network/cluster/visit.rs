@@ -89,6 +89,8 @@ impl Item {
             }
             Self::Alter { id, .. } | Self::Delete { id, .. } => (!is_own(TopicId(*id))).then_some(0),
             Self::Create { name, .. } => (!name.starts_with("__")).then_some(0),
+            // Its parcels are looked at with all other batches.
+            Self::Atomic { expected: None, .. } => Some(0),
             _ => None,
         }
     }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
 use crate::network::raft::NodeId;
+use crate::parcel::Parcel;
 use crate::replication::{Change, Place};
 use crate::types::{InvalidName, Offset, TopicId, TopicName, TopicPartition};
 
@@ -121,6 +122,11 @@ pub(crate) enum Item {
         epoch: i16,
         coordinator: i32,
     },
+    /// Appends all parcels, or none if the first would not lie at `expected`. Gives `expected`, or 0.
+    Atomic {
+        expected: Option<Offset>,
+        parcels: Vec<Parcel>,
+    },
 }
 
 /// A topic's id, and a partition of it.
@@ -205,17 +211,19 @@ impl Item {
         const SMALL: usize = 64;
         match self {
             Self::Append { batch, .. } => batch.len() + SMALL,
+            Self::Atomic { parcels, .. } => parcels.iter().map(|parcel| parcel.batch.len() + SMALL).sum(),
             _ => 4 * SMALL,
         }
     }
 
-    /// The partition that must be here with all that was done to it before.
-    pub(crate) fn needs(&self) -> Option<Place> {
+    /// The partitions that must be here with all that was done to them before.
+    pub(crate) fn needs(&self) -> Vec<Place> {
         match self {
             Self::Append { place: at, .. } | Self::RaiseEpoch { place: at, .. } | Self::Admit { place: at, .. } => {
-                Some(place(*at))
+                vec![place(*at)]
             }
-            _ => None,
+            Self::Atomic { parcels, .. } => parcels.iter().map(|parcel| parcel.place).collect(),
+            _ => Vec::new(),
         }
     }
 

@@ -23,6 +23,7 @@ use crate::network::raft::command::{self, Command, Decided, Item, Origin, Refusa
 use crate::network::raft::progress::Progress;
 use crate::network::raft::runtime::{Space, blocking};
 use crate::network::raft::{Entry, LogId, Membership, NodeId, ShardId, StorageError, Types};
+use crate::parcel::Parcel;
 use crate::partition::Partition;
 use crate::registry::Registry;
 use crate::replication::{Change, Place, Replica, ReplicaPoint};
@@ -74,6 +75,8 @@ struct State {
     open: BTreeMap<Place, Arc<Partition>>,
     /// For the batch that is appended: the log writes its offset into it.
     buffer: Vec<u8>,
+    /// How many parcels are appended of an atomic batch that waits for space.
+    parcels_done: usize,
 }
 
 impl Places {
@@ -100,7 +103,7 @@ impl Ledger {
         let Checkpoint { applied, membership, after, answered, members, visitors, .. } = checkpoint;
         let (progress, noted) = (Arc::new(Progress::new(index)), Arc::new(Progress::new(index)));
         let (open, buffer) = Default::default();
-        let state = Mutex::new(State { applied, membership, after, answered, visitors, open, buffer });
+        let state = Mutex::new(State { applied, membership, after, answered, visitors, open, buffer, parcels_done: 0 });
         let members = Mutex::new(members);
         let (registry, listed) = (Arc::clone(registry), listed.unwrap_or(&progress).clone());
         Ok(Arc::new(Self {
@@ -181,7 +184,7 @@ impl Ledger {
         // M-1.
         self.places.clock.jump(self.places.clock.now().max(Timestamp(at)));
         for item in &items {
-            if let Some(at) = item.needs() {
+            for at in item.needs() {
                 self.complete(at).await?;
             }
         }
@@ -287,6 +290,7 @@ impl Ledger {
                 }
                 appended
             }
+            Item::Atomic { expected, parcels } => self.append_all(state, expected, parcels),
             Item::Found { members } => Ok(u64::from(self.members.lock().found(members))),
             Item::Come { node } => Ok(u64::from(self.members.lock().arrive(node))),
             Item::Enrol { name, address, attempt } => Ok(self.members.lock().enrol(name, address, attempt)),
@@ -303,6 +307,23 @@ impl Ledger {
             }
             _ => unreachable!("it is a change of topics"),
         }
+    }
+
+    /// Appends an atomic batch, or goes on with the one for which there was no space.
+    fn append_all(&self, state: &mut State, expected: Option<Offset>, parcels: Vec<Parcel>) -> Result<u64> {
+        for Parcel { place: (topic, at), count, max_timestamp, batch } in parcels.into_iter().skip(state.parcels_done) {
+            let expected = expected.filter(|_| state.parcels_done == 0);
+            match self.act(state, Item::Append { place: (topic.0, at), expected, count, max_timestamp, batch }) {
+                Ok(_) => {}
+                //
+                Err(error) if expected.is_some() => return Err(error),
+                // A-3, unless the trouble is this node's alone.
+                Err(error) => drop(Refusal::of(error)?),
+            }
+            state.parcels_done += 1;
+        }
+        state.parcels_done = 0;
+        Ok(expected.unwrap_or(0))
     }
 
     fn partition(&self, state: &mut State, place: Place) -> Result<Arc<Partition>> {

@@ -1,0 +1,258 @@
+//! An order is billed twice, or never, or has an invoice and no line in the audit: since a node died, a disk was full, or a
+//! member went on that the group had given up.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::Duration;
+
+use headwater::fs::Simulated;
+use headwater::{AtomicBatch, Batch, Broker, Cluster, ConsumerBuilder, Error, Producer, Record, Result, Start, Topic};
+
+use super::{addresses, sent, until};
+
+const PATIENCE: Duration = Duration::from_secs(30);
+const OUTPUTS: [&str; 2] = ["invoices", "audit"];
+const PARTITIONS: u32 = 3;
+
+fn open(at: usize, seeds: &[String], disk: &Simulated) -> Broker {
+    let cluster = Cluster::new(["a", "b", "c"][at], &seeds[at]).seeds(seeds).bootstrap_expect(seeds.len() as u32);
+    let broker = Broker::builder().fs(disk.clone()).data_dir("/data").min_free_bytes(0);
+    // Small files: a simulated disk looks through all of one when it is synced.
+    broker.cluster(cluster.log_segment_bytes(64 << 10).insecure()).open().expect("a node")
+}
+
+/// Makes all topics; gives that of the orders.
+fn topics(broker: &Broker) -> Topic {
+    let small = |name| broker.topic(name).partitions(PARTITIONS).segment_bytes(64 << 10);
+    for name in OUTPUTS {
+        small(name).atomic_batches().create().expect("made");
+    }
+    small("orders").create().expect("made")
+}
+
+fn producers(broker: &Broker) -> Result<Vec<Producer>> {
+    OUTPUTS.iter().map(|name| broker.topic(name).open()?.producer()).collect()
+}
+
+fn billing(broker: &Broker) -> ConsumerBuilder {
+    broker.consumer("billing", Start::Earliest).topics(["orders"])
+}
+
+/// Each record once for each producer.
+fn copies(batch: &Batch<'_>, producers: &mut [Producer]) -> Result<AtomicBatch> {
+    let mut output = AtomicBatch::new();
+    for producer in producers {
+        for order in batch {
+            output.push(producer, Record::new(order.value()).key(order.value()))?;
+        }
+    }
+    Ok(output)
+}
+
+/// The numbers with which a topic's records begin, sorted: all that were decided before this was called.
+fn stored(broker: &Broker, name: &str) -> Vec<u32> {
+    let topic = broker.topic(name).open().expect("there");
+    // Who has sent something has all that the shard has decided before.
+    topic.producer().expect("a producer").send(Record::new("")).expect("sent");
+    let mut reader = topic.consumer(Start::Earliest).build().expect("a reader");
+    let mut numbers = Vec::new();
+    while let Some(batch) = reader.poll(Duration::ZERO).expect("polled") {
+        numbers.extend(batch.iter().filter_map(|record| record.value().first_chunk().copied().map(u32::from_be_bytes)));
+    }
+    numbers.sort_unstable();
+    numbers
+}
+
+fn assert_each_once(broker: &Broker, count: u32) {
+    OUTPUTS.iter().for_each(|name| assert_eq!(stored(broker, name), Vec::from_iter(0..count), "in {name}"));
+}
+
+/// So many records of 4 KiB for each output.
+fn large(broker: &Broker, count: u32) -> AtomicBatch {
+    let mut batch = AtomicBatch::new();
+    for mut producer in producers(broker).expect("producers") {
+        for number in 0..count {
+            let value = number.to_be_bytes().repeat(1024);
+            batch.push(&mut producer, Record::new(&value).partition(number % PARTITIONS)).expect("taken");
+        }
+    }
+    batch
+}
+
+#[test]
+fn what_could_not_be_atomic_is_refused_and_the_rest_is_stored() {
+    let seeds = addresses(1);
+    let (node, alone) = (open(0, &seeds, &Simulated::memory()), Broker::in_memory().expect("a broker"));
+    let (orders, _) = (topics(&node), topics(&alone));
+    let remote = Broker::connect(&seeds).insecure().open().expect("reached");
+    let mut batch = large(&remote, 500);
+    let mut refusal = |broker: &Broker, topic, record| {
+        let mut producer = broker.topic(topic).open().unwrap().producer().unwrap();
+        batch.push(&mut producer, record).expect_err("refused").error.kind()
+    };
+    assert_eq!(refusal(&alone, "audit", Record::new("v")), "no_cluster");
+    assert_eq!(refusal(&node, "audit", Record::new("v")), "invalid_record", "it is another broker");
+    assert_eq!(refusal(&remote, "orders", Record::new("v")), "not_atomic");
+    assert_eq!(refusal(&remote, "audit", Record::new("v").partition(9)), "unknown_partition");
+    assert_eq!(refusal(&remote, "audit", Record::new(&[0; 20_000])), "record_too_large");
+    let mut producer = producers(&remote).unwrap().remove(0);
+    let full = (0..1000).find_map(|_| batch.push(&mut producer, Record::new("").key(&[0; 1000])).err());
+    assert_eq!(full.expect("it has a limit").error.kind(), "invalid_record");
+    batch.send().expect("sent");
+    AtomicBatch::new().send().expect("there is nothing to do");
+    assert_each_once(&node, 500);
+    assert_eq!(orders.alter(|config| config.atomic_batches = true).unwrap_err().kind(), "invalid_config");
+}
+
+#[test]
+fn a_member_whose_place_another_has_taken_is_refused_whole() {
+    let node = open(0, &addresses(1), &Simulated::memory());
+    sent(&topics(&node), 0..6);
+    let mut producers = producers(&node).unwrap();
+    let mut zombie = billing(&node).instance("till").build().expect("a member");
+    let stale = zombie.poll(PATIENCE).unwrap().expect("records");
+    let mut successor = billing(&node).instance("till").build().expect("a member");
+    let output = copies(&stale, &mut producers).unwrap();
+    let refused = stale.commit_with(output).expect_err("it is no member");
+    assert!(matches!(*refused.error, Error::Evicted { .. }), "{refused}");
+    assert_eq!(refused.records.len(), 12);
+    assert_each_once(&node, 0);
+
+    let batch = successor.poll(PATIENCE).unwrap().expect("records");
+    let output = copies(&batch, &mut producers).unwrap();
+    batch.commit_with(output).expect("committed");
+    assert!(successor.positions().iter().all(|(partition, at)| successor.committed(partition) == Some(*at)));
+    assert_each_once(&node, 6);
+}
+
+#[test]
+fn records_whose_output_was_refused_are_lent_again() {
+    let node = open(0, &addresses(1), &Simulated::memory());
+    sent(&topics(&node), 0..6);
+    let (mut producers, mut member) = (producers(&node).unwrap(), billing(&node).build().expect("a member"));
+    let batch = member.poll(PATIENCE).unwrap().expect("records");
+    let output = copies(&batch, &mut producers).unwrap();
+    node.delete_topic("audit").expect("deleted");
+    assert_eq!(batch.commit_with(output).unwrap_err().error.kind(), "topic_deleted");
+
+    let batch = member.poll(Duration::ZERO).unwrap().expect("the same records");
+    let output = copies(&batch, &mut producers[..1]).unwrap();
+    batch.commit_with(output).expect("committed");
+    assert_eq!(stored(&node, "invoices"), Vec::from_iter(0..6));
+}
+
+/// The node does its entries again, and has the topics of a later time.
+#[test]
+fn a_batch_stays_after_a_power_cut_though_one_of_its_topics_was_deleted_since() {
+    for [gone, kept] in [OUTPUTS, [OUTPUTS[1], OUTPUTS[0]]] {
+        let (seeds, disk) = (addresses(1), Simulated::new(1).without_write_back());
+        let node = open(0, &seeds, &disk);
+        topics(&node);
+        let filler = node.topic("filler").segment_bytes(64 << 10).atomic_batches().create().expect("made");
+        until("a checkpoint, so that the topics are not made again", || {
+            filler.producer().unwrap().send(Record::new(&[0; 8000])).expect("sent");
+            disk.read_file("/data/cluster/shard-0").is_ok_and(|noted| noted.windows(6).any(|name| name == b"filler"))
+        });
+        large(&node, 3).send().expect("sent");
+        node.delete_topic(gone).expect("deleted");
+        disk.cut_power();
+        drop(node.close(Duration::from_secs(5)));
+        assert_eq!(stored(&open(0, &seeds, &disk.crash_keeping(|_| false)), kept), [0, 1, 2]);
+    }
+}
+
+/// Has something happen to a disk once, at the so manieth operation on a topic's files from now on.
+fn in_the_middle(disk: &Simulated, topic: &Topic, nth: u32, act: fn(&Simulated)) -> Arc<AtomicBool> {
+    let (id, seen, is_done) = (topic.id().to_string(), AtomicU32::new(0), Arc::new(AtomicBool::new(false)));
+    let theirs = Arc::clone(&is_done);
+    disk.on_operation(move |disk, operation| {
+        if operation.path.to_string_lossy().contains(&id) && seen.fetch_add(1, Ordering::SeqCst) == nth {
+            act(disk);
+            theirs.store(true, Ordering::SeqCst);
+        }
+    });
+    is_done
+}
+
+#[test]
+fn a_batch_that_waits_for_space_halfway_is_stored_once() {
+    let disk = Simulated::new(2);
+    let node = open(0, &addresses(1), &disk);
+    topics(&node);
+    let batch = large(&node, 120);
+    in_the_middle(&disk, &node.topic("audit").open().unwrap(), 0, |disk| disk.set_capacity(0));
+    std::thread::scope(|scope| {
+        scope.spawn(|| batch.send().expect("sent"));
+        until("a full disk", || node.cluster().unwrap().status().is_short_of_space);
+        disk.set_capacity(u64::MAX);
+    });
+    assert_each_once(&node, 120);
+}
+
+/// The loop of the documentation, for as long as somebody else holds `wanted` too.
+fn work(broker: &Broker, wanted: &Arc<()>) -> Result<()> {
+    let (mut producers, mut member) = (producers(broker)?, billing(broker).max_poll_records(3).build()?);
+    while Arc::strong_count(wanted) > 1 {
+        let Some(batch) = member.poll(Duration::from_millis(50))? else { continue };
+        let output = copies(&batch, &mut producers)?;
+        match batch.commit_with(output) {
+            Err(refused) if refused.error.is_retriable() => {}
+            committed => committed?,
+        }
+    }
+    Ok(())
+}
+
+/// Has a member work, and start anew where it fails, until its broker is closed or the result is dropped.
+fn worker(broker: &Broker) -> Arc<()> {
+    let (broker, wanted) = (broker.clone(), Arc::new(()));
+    let theirs = Arc::clone(&wanted);
+    std::thread::spawn(move || {
+        while Arc::strong_count(&theirs) > 1 && work(&broker, &theirs).is_err_and(|error| !error.is_closed()) {
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    });
+    wanted
+}
+
+#[test]
+fn each_record_is_processed_once_though_the_coordinator_and_then_all_nodes_lose_power_in_mid_stream() {
+    const PER_ROUND: u32 = 150;
+    let seeds = addresses(3);
+    // Without one cache every append is an operation, before which the power can go.
+    let mut disks: Vec<_> = (0..3).map(|seed| Simulated::new(seed).without_unified_cache()).collect();
+    let mut nodes: Vec<_> = (0..3).map(|at| open(at, &seeds, &disks[at])).collect();
+    topics(&nodes[0]);
+    nodes.iter().for_each(|node| until("the topics", || node.topic("orders").open().is_ok()));
+    let remote = Broker::connect(&seeds).insecure().open().expect("reached");
+    let mut workers: Vec<_> = nodes.iter().chain([&remote]).map(worker).collect();
+    let mut orders = remote.topic("orders").open().unwrap().producer().unwrap();
+    for round in 0..3 {
+        let mut coordinator = None;
+        until("a coordinator", || {
+            let mut all = nodes.iter().map(|node| node.cluster().unwrap().status());
+            coordinator = all.position(|status| status.shards.first().is_some_and(|first| first.leader == status.node));
+            coordinator.is_some()
+        });
+        let first = coordinator.unwrap();
+        let audit = nodes[first].topic("audit").open().unwrap();
+        let is_cut = in_the_middle(&disks[first], &audit, 20 + round, Simulated::cut_power);
+        let values: Vec<_> = (round * PER_ROUND..(round + 1) * PER_ROUND).map(u32::to_be_bytes).collect();
+        orders.send_batch(&Vec::from_iter(values.iter().map(|value| Record::new(value).key(value)))).expect("sent");
+        until("the power cut", || is_cut.load(Ordering::SeqCst));
+
+        let lost = if round == 2 { 0..3 } else { first..first + 1 };
+        lost.clone().for_each(|at| disks[at].cut_power());
+        lost.clone().for_each(|at| drop(nodes[at].clone().close(Duration::from_secs(5))));
+        for at in lost {
+            disks[at] = disks[at].crash(round.into());
+            nodes[at] = open(at, &seeds, &disks[at]);
+            workers[at] = worker(&nodes[at]);
+        }
+    }
+    until("all commits", || {
+        let offsets = nodes[0].group("billing").offsets();
+        offsets.is_ok_and(|all| all.iter().map(|one| one.offset).sum::<u64>() == u64::from(3 * PER_ROUND))
+    });
+    nodes.iter().for_each(|node| assert_each_once(node, 3 * PER_ROUND));
+}
