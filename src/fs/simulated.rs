@@ -86,6 +86,8 @@ struct Machine {
     hook: Mutex<Option<Hook>>,
     /// The machine as it was when its power was cut.
     cut: OnceLock<Simulated>,
+    /// Held by a sync and while the power is cut, before any other lock: no sync succeeds whose bytes the cut has missed.
+    syncing: Mutex<()>,
 }
 
 type Hook = Arc<dyn Fn(&Simulated, Operation<'_>) + Send + Sync>;
@@ -120,6 +122,7 @@ impl Simulated {
             faults: Mutex::new(Vec::new()),
             hook: Mutex::new(None),
             cut: OnceLock::new(),
+            syncing: Mutex::new(()),
         }))
     }
 
@@ -199,6 +202,7 @@ impl Simulated {
     /// Cuts the power under whoever is running: every operation fails from now on, and [`crash`](Self::crash) and
     /// [`kill`](Self::kill) go on from this moment, whatever is still stored through maps.
     pub fn cut_power(&self) {
+        let _cutting = self.0.syncing.lock();
         self.0.cut.get_or_init(|| self.kill());
     }
 
@@ -438,6 +442,8 @@ impl Fs for Simulated {
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
         let fault = self.begin_or_fault(OpKind::SyncDir, path)?;
+        let _syncing = self.0.syncing.lock();
+        self.check_power()?;
         let mut tree = self.0.tree.lock();
         let Some(fault) = fault else { return tree.sync_dir(path, usize::MAX) };
         let arrived = self.draw().below(tree.pending_count(path)? as u64 + 1);
@@ -562,6 +568,8 @@ impl File for SimulatedFile {
 
     fn sync_data(&self) -> io::Result<()> {
         let fault = self.fs.begin_or_fault(OpKind::SyncData, &self.path)?;
+        let _syncing = self.fs.0.syncing.lock();
+        self.fs.check_power()?;
         let mut content = self.inode.content.lock();
         match fault {
             _ if !self.fs.0.has_crash_model => {}
