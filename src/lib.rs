@@ -147,7 +147,8 @@
 //!
 //! [`Acks::Synced`], the default: on the disk, there after a power cut. Threads that wait share one sync.
 //! [`Acks::Appended`]: in the page cache, there after the death of the process; the disk has it within
-//! [`flush_interval`](TopicBuilder::flush_interval). There is no ack that means less.
+//! [`flush_interval`](TopicBuilder::flush_interval). [`Acks::Replicated`]: on the disks of most nodes of a cluster,
+//! there after the loss of a host; refused by a broker that is alone. There is no ack that means less.
 //!
 //! ```
 //! # use headwater::{Acks, Broker, Record};
@@ -428,6 +429,8 @@ pub(crate) mod auth;
 pub(crate) mod quota;
 pub(crate) mod producer_state;
 pub(crate) mod submission;
+#[cfg(feature = "network")]
+pub(crate) mod parcel;
 pub(crate) mod replication;
 pub(crate) mod partition;
 pub(crate) mod meta;
@@ -458,6 +461,8 @@ pub(crate) mod network;
 
 // ── Face ──
 pub mod docs;
+#[cfg(all(test, feature = "network"))]
+mod atomic_tests;
 #[cfg(all(test, feature = "network"))]
 mod foreign_tests;
 // What the targets of fuzz/ run; only builds for them have it.
@@ -505,6 +510,8 @@ pub use network::{
 #[cfg(feature = "network")]
 #[doc(hidden)]
 pub use network::simulation;
+#[cfg(feature = "network")]
+pub use producer::atomic::{AtomicBatch, AtomicBatchError};
 pub use producer::{
     IdempotentProducer, KeyPartitioner, Partitioner, Producer, ProducerBuilder, RecordMetadata, SendBatchError, Stored,
     Ticket,

@@ -4,6 +4,8 @@ pub(crate) mod partitioner;
 pub(crate) mod accumulator;
 pub(crate) mod ticket;
 pub(crate) mod idempotent;
+#[cfg(feature = "network")]
+pub(crate) mod atomic;
 
 use std::fmt;
 use std::sync::Arc;
@@ -159,7 +161,7 @@ impl ProducerBuilder {
     ///
     /// # Errors
     /// [`Error::InvalidConfig`] for a batch size outside its limits, [`Error::Denied`], [`Error::Closed`] once the
-    /// broker is closed.
+    /// broker is closed; [`Error::NoCluster`] for [`Acks::Replicated`] without one.
     pub fn build(self) -> Result<Producer> {
         const BATCH_BYTES_MIN: u32 = 512;
         if self.batch_bytes < BATCH_BYTES_MIN {
@@ -170,6 +172,7 @@ impl ProducerBuilder {
             });
         }
         let home = self.topic.home();
+        home.check_acks(self.acks)?;
         let permit = self.topic.caller().permit([(Operation::Write, self.topic.resource())])?;
         self.topic.check_open()?;
         let collecting = Collecting {

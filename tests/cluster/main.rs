@@ -7,6 +7,8 @@ mod random;
 mod report;
 mod simulation;
 
+mod acks;
+mod atomic;
 mod groups;
 mod operations;
 mod placement;

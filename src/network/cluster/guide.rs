@@ -16,8 +16,9 @@ use crate::network::cluster::visit::Visit;
 use crate::network::peer::Lane;
 use crate::network::raft::NodeId;
 use crate::network::raft::command::Origin;
+use crate::parcel::Parcel;
 use crate::replication::{Change, Place, Replica, Replication};
-use crate::submission::Submission;
+use crate::submission::{Completion, Submission};
 use crate::types::{Offset, TopicPartition};
 
 /// What a visitor has in place of a node.
@@ -63,6 +64,10 @@ impl Guide {
 impl Replication for Guide {
     fn submit(&self, shard: u32, place: Place, expected: Option<Offset>, submission: Submission) {
         self.proposals.submit(shard, place, expected, submission);
+    }
+
+    fn submit_atomic(&self, expected: Option<Offset>, parcels: Vec<Parcel>, completion: Arc<Completion>) {
+        self.proposals.submit_atomic(expected, parcels, completion);
     }
 
     fn change(&self, shard: u32, change: Change) -> Result<bool> {

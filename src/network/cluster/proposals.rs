@@ -17,6 +17,7 @@ use crate::network::raft::ShardId;
 use crate::network::raft::command::{Decided, Item};
 use crate::network::raft::machine::Places;
 use crate::network::raft::placement::shard_of;
+use crate::parcel::Parcel;
 use crate::replication::{Change, Place, Replica, Replication};
 use crate::ring::Notify;
 use crate::submission::{Completion, Submission};
@@ -371,6 +372,11 @@ impl Replication for Proposals {
         let (place, batch) = ((place.0.0, place.1), Bytes::from(bytes));
         let item = Item::Append { place, expected, count, max_timestamp: max_timestamp.0, batch };
         self.put(shard, item, Asker::Batch { completion, count });
+    }
+
+    fn submit_atomic(&self, expected: Option<Offset>, parcels: Vec<Parcel>, completion: Arc<Completion>) {
+        let count = parcels.first().map_or(0, |first| first.count);
+        self.put(0, Item::Atomic { expected, parcels }, Asker::Batch { completion, count });
     }
 
     fn change(&self, shard: u32, change: Change) -> Result<bool> {

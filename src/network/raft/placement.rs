@@ -69,7 +69,7 @@ impl Placement {
 
 /// Which of so many shards decides on a partition.
 pub(crate) fn shard_of(topic: &str, (id, partition): Place, shards: usize) -> ShardId {
-    if topic.starts_with("__") {
+    if topic.starts_with("__") || id.is_in_first_shard() {
         return 0;
     }
     // The id is drawn, so its lowest bits are as good as any hash; a topic's partitions go to one after the other.

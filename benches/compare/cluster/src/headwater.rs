@@ -232,7 +232,7 @@ fn task(broker: &Broker, line: &str) -> Result<Vec<u64>> {
             let (callers, records, bytes) = (callers.parse()?, records.parse()?, bytes.parse()?);
             told(send(
                 &topic()?,
-                Acks::Synced,
+                Acks::Replicated,
                 Load { callers, records, bytes, time: Duration::from_millis(time.parse()?) },
             )?)
         }
