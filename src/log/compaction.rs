@@ -529,7 +529,7 @@ impl Run<'_> {
         let needed = self.expected(source);
         // Neither the budget nor what is to be left free holds it back: it makes room, and where there is none nothing
         // else might.
-        let output = self.with_names(|| Output::begin(&**fs, dir, base, *owner))?;
+        let output = self.log.with_names(|| Output::begin(&**fs, dir, base, *owner))?;
         let output =
             output.map_err(|e| self.log.space_error("create", &FileName::Cleaned(base).path(dir), e, needed))?;
         Ok(Group { output, bases: Vec::new(), end: base, bytes_in: 0, removed: 0, is_worth_it: false })
@@ -595,7 +595,7 @@ impl Run<'_> {
         let swapped = finished
             .map_err(|e| self.log.space_error("write", &path, e, needed))
             .and_then(|segment| self.log.before_losing(end).map(|()| segment))
-            .and_then(|segment| self.swap(&bases, Arc::new(segment)));
+            .and_then(|segment| self.log.swap(self.memory, &bases, Arc::new(segment)));
         match swapped {
             Ok(Some(bytes_out)) => {
                 self.done.segments_before += bases.len();
@@ -608,7 +608,7 @@ impl Run<'_> {
             // Retention was there meanwhile.
             Ok(None) => Ok(()),
             Err(error) => {
-                self.remove_output(bases[0]);
+                self.log.remove_output(bases[0]);
                 Err(error)
             }
         }
@@ -619,18 +619,21 @@ impl Run<'_> {
         if let Some(group) = group {
             let LogSpec { fs, .. } = &self.log.spec;
             // What stays is removed by the next open.
-            let _ = self.with_names(|| fs.remove(group.output.path()));
+            let _ = self.log.with_names(|| fs.remove(group.output.path()));
         }
     }
+}
 
+/// How a new file takes the place of old ones.
+impl Log {
     fn remove_output(&self, base: Offset) {
-        let LogSpec { fs, dir, .. } = &self.log.spec;
+        let LogSpec { fs, dir, .. } = &self.spec;
         let _ = self.with_names(|| fs.remove(&FileName::Cleaned(base).path(dir)));
     }
 
     /// Gives a whole file the place of those that it covers; its size, or `None` if they are not there any more.
-    fn swap(&mut self, bases: &[Offset], segment: Arc<Segment>) -> Result<Option<u64>> {
-        let Log { segments, .. } = &**self.log;
+    fn swap(&self, memory: &mut Memory, bases: &[Offset], segment: Arc<Segment>) -> Result<Option<u64>> {
+        let segments = &self.segments;
         let base = bases[0];
         let _arranging = segments.arrange();
         if !segments.are_there(bases) {
@@ -640,18 +643,18 @@ impl Run<'_> {
         self.rename(FileName::Cleaned(base), FileName::Swap(base))?;
         // From here on the next open would finish it, whatever this session does.
         if let Err(error) = self.put_in_place(bases, &segment) {
-            self.memory.stuck.push(segment);
-            self.memory.failure = Some(error.clone());
+            memory.stuck.push(segment);
+            memory.failure = Some(error.clone());
             return Err(error);
         }
         let known = Known { compacted: segment.compacted().copied(), bytes: segment.size(), is_left_alone: false };
-        self.memory.known.retain(|base, _| !bases.contains(base));
-        self.memory.known.insert(base, known);
+        memory.known.retain(|base, _| !bases.contains(base));
+        memory.known.insert(base, known);
         Ok(Some(segment.size()))
     }
 
     fn put_in_place(&self, bases: &[Offset], segment: &Arc<Segment>) -> Result<()> {
-        let Log { segments, spec: LogSpec { fs, dir, .. }, .. } = &**self.log;
+        let Log { segments, spec: LogSpec { fs, dir, .. }, .. } = self;
         if !seeded_bug!("compaction_swap_not_durable") {
             self.sync_dir()?;
         }
@@ -673,19 +676,19 @@ impl Run<'_> {
     }
 
     fn rename(&self, from: FileName, to: FileName) -> Result<()> {
-        let LogSpec { fs, dir, .. } = &self.log.spec;
+        let LogSpec { fs, dir, .. } = &self.spec;
         let (from, to) = (from.path(dir), to.path(dir));
         self.with_names(|| fs.rename(&from, &to))?.map_err(|e| Error::io("rename", &from, e))
     }
 
     fn sync_dir(&self) -> Result<()> {
-        let LogSpec { fs, dir, .. } = &self.log.spec;
+        let LogSpec { fs, dir, .. } = &self.spec;
         fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e))
     }
 
     /// Changes names, if the directory is still this log's.
     fn with_names<R>(&self, change: impl FnOnce() -> R) -> Result<R> {
-        let compactor = &self.log.compactor;
+        let compactor = &self.compactor;
         let _names = compactor.names.lock();
         compactor.check()?;
         Ok(change())
