@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::config::OnFull;
-use crate::error::Result;
+use crate::error::{Damage, Result};
 use crate::memory;
 use crate::metrics::Counter;
 use crate::types::{Offset, TopicPartition};
@@ -59,6 +59,19 @@ pub enum Alert {
         /// What they may take.
         budget_bytes: u64,
     },
+    /// The node of a cluster has found a segment damaged, and has written it anew with the help of others. Nothing is
+    /// lost, but the disk may be failing. A copy of the old file is in `quarantine/`.
+    SegmentRepaired {
+        /// The first damage in it.
+        damage: Arc<Damage>,
+    },
+    /// The node of a cluster could not repair a segment in time: its readers are told of the damage. It goes on trying.
+    RepairOverdue {
+        /// The first damage in it.
+        damage: Arc<Damage>,
+        /// What has stood in the way.
+        reason: String,
+    },
 }
 
 impl fmt::Display for Alert {
@@ -79,6 +92,14 @@ impl fmt::Display for Alert {
             Self::GroupCaughtUp { group } => write!(f, "group {group:?} has caught up"),
             Self::DiskBudgetShort { used_bytes, budget_bytes } => {
                 write!(f, "{used_bytes} of the disk budget's {budget_bytes} bytes are in use, and nothing more may go")
+            }
+            Self::SegmentRepaired { damage } => {
+                let Damage { partition, path, reason, .. } = &**damage;
+                write!(f, "{} of {partition} was damaged ({reason}) and is repaired from other nodes", path.display())
+            }
+            Self::RepairOverdue { damage, reason } => {
+                let Damage { partition, from, to, .. } = &**damage;
+                write!(f, "offsets {from} to {to} (exclusive) of {partition} are damaged and not repaired: {reason}")
             }
         }
     }

@@ -571,7 +571,8 @@ pub enum Visibility {
     Durable,
 }
 
-/// What to do when stored bytes are not what was written.
+/// What to do when stored bytes are not what was written. The node of a cluster does not ask: it passes over nothing, and
+/// repairs from the others.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum OnDamage {

@@ -20,6 +20,7 @@ pub(crate) mod claim;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::batch::{self, BatchBuilder};
 use crate::config::{TopicConfig, Visibility, Want};
@@ -31,7 +32,7 @@ use crate::partition::{Partition, until_durable};
 use crate::record::Record;
 use crate::registry::Registry;
 use crate::sync::plain::Mutex;
-use crate::time::Clock;
+use crate::time::{Clock, Deadline};
 use crate::topic::Topic;
 use crate::types::{Offset, TopicName};
 
@@ -177,7 +178,9 @@ impl Journal {
         let partition = Arc::clone(topic.partition(0)?);
         // First the claim, then all there is.
         let claim = (keeps && partition.is_replicated()).then(|| Claim::new(&partition)).transpose()?;
-        let (records, end) = read(partition.log(), partition.log().start(), &mut each)?;
+        // A follower may be a task, and comes again.
+        let patience = if keeps { REPAIR_WAIT } else { Duration::ZERO };
+        let (records, end) = read(partition.log(), partition.log().start(), patience, &mut each)?;
         let role = match claim {
             Some(claim) => Role::Keeper(claim),
             None if keeps => Role::Alone,
@@ -200,7 +203,7 @@ impl Journal {
         let mut read_to = read_to.lock();
         let start = self.log().start();
         let caught_up = if *read_to < start { CaughtUp::Anew } else { CaughtUp::Gapless };
-        let (records, end) = read(self.log(), (*read_to).max(start), &mut each)?;
+        let (records, end) = read(self.log(), (*read_to).max(start), Duration::ZERO, &mut each)?;
         self.count.lock().records += records;
         *read_to = end;
         Ok(caught_up)
@@ -430,16 +433,22 @@ impl Drop for Rewriting<'_> {
     }
 }
 
-/// Tells everything that is in the log from an offset on; how many records that was, and up to where.
+/// How long the keeper of a table waits for the repair of its log.
+const REPAIR_WAIT: Duration = Duration::from_secs(30);
+
+/// Tells everything that is in the log from an offset on; how many records that was, and up to where. A replica has
+/// `patience` to repair what is damaged.
 fn read(
     log: &Arc<Log>,
     from: Offset,
+    patience: Duration,
     each: &mut impl FnMut(&[u8], Option<&[u8]>) -> Result<(), Strange>,
 ) -> Result<(u64, Offset)> {
     let mut records = 0;
     let mut cursor = Cursor::new(Arc::clone(log), from);
     let end = log.visible_end(Visibility::Committed);
-    while let Some(fetched) = cursor.next(end)? {
+    let deadline = Deadline::after(patience);
+    while let Some(fetched) = cursor.next_by(end, deadline)? {
         for record in fetched.batch()?.records() {
             let record = record.map_err(|error| log.unreadable(&fetched, error))?;
             let value = (!record.is_tombstone()).then(|| record.value());

@@ -526,7 +526,8 @@ fn open_partitions(
             owner: Owner { topic: id, partition },
             settings: Arc::clone(settings),
             clock: home.clock.clone(),
-            on_damage: home.on_damage,
+            // A replica that passed over damage would differ from the others, and hand the gap on.
+            on_damage: if replication.is_some() { OnDamage::Refuse } else { home.on_damage },
             min_free: home.min_free,
             budget: Arc::clone(home.housekeeper.budget()),
             alerts: Arc::clone(&home.alerts),

@@ -205,7 +205,7 @@ impl Fetcher {
     pub(crate) fn has_news(&self) -> bool {
         let has_next = |assigned: &Assigned| match assigned.partition.log() {
             log if log.remote().is_some() => assigned.rest.is_some() || assigned.cursor.has_received(),
-            log => assigned.position < log.visible_end(self.visibility),
+            log => assigned.position < log.visible_end(self.visibility) && !assigned.cursor.awaits_repair(),
         };
         self.assigned.iter().any(|assigned| {
             let is_closed = || assigned.topic.check_open().is_err();
@@ -272,7 +272,7 @@ impl Fetcher {
             let mut fetched = match assigned.rest.take() {
                 Some(rest) => rest,
                 None => {
-                    let fetched = assigned.cursor.next(visible);
+                    let fetched = assigned.cursor.next_when_repaired(visible);
                     for damage in assigned.cursor.take_skipped() {
                         assigned.partition.count_skipped(damage.to - damage.from);
                         assigned.position = assigned.position.max(damage.to);

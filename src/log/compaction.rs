@@ -117,6 +117,38 @@ struct Memory {
     stuck: Vec<Arc<Segment>>,
     /// The names of the files may not be what they should be: nothing is compacted before the next open.
     failure: Option<Error>,
+    /// A segment is being repaired.
+    is_paused: bool,
+}
+
+/// The right to replace segments of a log, which is not compacted meanwhile. No lock: a task holds it while it waits.
+#[cfg(feature = "network")]
+pub(crate) struct Paused(Arc<Log>);
+
+#[cfg(feature = "network")]
+impl Paused {
+    /// `None` while somebody else is at it.
+    ///
+    /// # Errors
+    /// Why files could not get their names before.
+    pub(crate) fn new(log: &Arc<Log>) -> Result<Option<Self>> {
+        let Some(mut memory) = log.compactor.memory.try_lock() else { return Ok(None) };
+        memory.failure.clone().map_or(Ok(()), Err)?;
+        let was_paused = std::mem::replace(&mut memory.is_paused, true);
+        Ok((!was_paused).then(|| Self(Arc::clone(log))))
+    }
+
+    /// Gives a whole file the place of those that it covers; whether they were still there.
+    pub(crate) fn swap(&self, bases: &[Offset], segment: Segment) -> Result<bool> {
+        Ok(self.0.swap(&mut self.0.compactor.memory.lock(), bases, Arc::new(segment))?.is_some())
+    }
+}
+
+#[cfg(feature = "network")]
+impl Drop for Paused {
+    fn drop(&mut self) {
+        self.0.compactor.memory.lock().is_paused = false;
+    }
 }
 
 /// What is known of a sealed segment.
@@ -192,7 +224,7 @@ impl Log {
             return Err(failure.clone());
         }
         let Some(limit) = self.flush.recovery_segment() else { return Ok(None) };
-        if self.compactor.is_abandoned() || self.fence().is_some() {
+        if memory.is_paused || self.compactor.is_abandoned() || self.fence().is_some() {
             return Ok(None);
         }
         let mut run = Run { log: self, policy, now, limit, memory: &mut memory, done: Compacted::default(), kept: 1.0 };
@@ -387,6 +419,10 @@ impl Run<'_> {
             Err(Error::Damaged(_)) => return Err(Stop::Unreadable),
             opened => opened?,
         };
+        let damaged = || {
+            self.log.report_damage(source.offsets.start);
+            Err(Stop::Unreadable)
+        };
         let may_have_gaps = segment.compacted().is_some();
         let (mut position, mut next) = (FIRST_FRAME, source.offsets.start);
         let mut yield_at = FIRST_FRAME + YIELD_BYTES;
@@ -400,20 +436,20 @@ impl Run<'_> {
                 Found::Batch { batch, end } => {
                     let header = batch.header();
                     if header.base_offset != next && !(may_have_gaps && header.base_offset > next) {
-                        return Err(Stop::Unreadable);
+                        return damaged();
                     }
                     let start = position + HEAD_LEN;
                     visit(&batch, segment.bytes(start..start + header.batch_len as u64))?;
                     (position, next) = (end, header.end_offset());
                 }
                 Found::End => break,
-                Found::Hole(_) => return Err(Stop::Unreadable),
+                Found::Hole(_) => return damaged(),
             }
         }
         segment.release_pages();
         // Where the next segment does not follow something is missing, and is not to be covered up.
         let end = segment.compacted().map_or(next, |compacted| compacted.end_offset);
-        if end == source.offsets.end { Ok(()) } else { Err(Stop::Unreadable) }
+        if end == source.offsets.end { Ok(()) } else { damaged() }
     }
 
     /// Writes anew what changes.
@@ -626,7 +662,7 @@ impl Run<'_> {
 
 /// How a new file takes the place of old ones.
 impl Log {
-    fn remove_output(&self, base: Offset) {
+    pub(super) fn remove_output(&self, base: Offset) {
         let LogSpec { fs, dir, .. } = &self.spec;
         let _ = self.with_names(|| fs.remove(&FileName::Cleaned(base).path(dir)));
     }
@@ -634,9 +670,9 @@ impl Log {
     /// Gives a whole file the place of those that it covers; its size, or `None` if they are not there any more.
     fn swap(&self, memory: &mut Memory, bases: &[Offset], segment: Arc<Segment>) -> Result<Option<u64>> {
         let segments = &self.segments;
-        let base = bases[0];
+        let base = segment.base_offset();
         let _arranging = segments.arrange();
-        if !segments.are_there(bases) {
+        if !segments.are_there(bases) || bases.is_empty() && segment.end_offset() <= self.start() {
             self.remove_output(base);
             return Ok(None);
         }
@@ -659,18 +695,23 @@ impl Log {
             self.sync_dir()?;
         }
         segments.replace(bases, segment);
-        for base in &bases[1..] {
+        let first = segment.base_offset();
+        let covered = bases.strip_prefix(&[first]).unwrap_or(bases);
+        for base in covered {
             let remove = |name: FileName| self.with_names(|| fs.remove(&name.path(dir)));
             // There may be none.
             let _ = remove(FileName::Index(*base))?;
-            let removed = remove(FileName::Segment(*base))?;
-            removed.map_err(|e| Error::io("remove", FileName::Segment(*base).path(dir), e))?;
+            match remove(FileName::Segment(*base))? {
+                // That may be what is repaired.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                removed => removed.map_err(|e| Error::io("remove", FileName::Segment(*base).path(dir), e))?,
+            }
         }
-        if bases.len() > 1 {
+        if !covered.is_empty() {
             // As long as one of them may come back, the name that tells so has to stay.
             self.sync_dir()?;
         }
-        self.rename(FileName::Swap(bases[0]), FileName::Segment(bases[0]))?;
+        self.rename(FileName::Swap(first), FileName::Segment(first))?;
         let _ = self.with_names(|| segment.write_index(&**fs));
         Ok(())
     }
@@ -687,7 +728,7 @@ impl Log {
     }
 
     /// Changes names, if the directory is still this log's.
-    fn with_names<R>(&self, change: impl FnOnce() -> R) -> Result<R> {
+    pub(super) fn with_names<R>(&self, change: impl FnOnce() -> R) -> Result<R> {
         let compactor = &self.compactor;
         let _names = compactor.names.lock();
         compactor.check()?;

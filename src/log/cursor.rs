@@ -8,9 +8,11 @@ use crate::batch::{BatchError, BatchView, Compression, compression};
 use crate::error::{Damage, Error, Result};
 use crate::log::Log;
 use crate::log::remote::{Reader, Received, Remote};
+use crate::log::suspects::Suspect;
 use crate::storage::frame::HEAD_LEN;
 use crate::storage::name::FileName;
 use crate::storage::segment::{FIRST_FRAME, Found, Segment};
+use crate::time::Deadline;
 use crate::types::Offset;
 
 /// A place in a log.
@@ -23,6 +25,8 @@ pub(crate) struct Cursor {
     /// Of a log that only other hosts have; `None` until the first read, and after a seek.
     reader: Option<Reader>,
     skipped: Vec<Damage>,
+    /// The segment whose repair it has waited for last.
+    awaited: Option<Suspect>,
 }
 
 /// A batch that was found whole, bound to where it lies, which stays for as long.
@@ -150,7 +154,7 @@ impl AsRef<[u8]> for Committed {
 impl Cursor {
     /// A cursor before the record at `offset`.
     pub(crate) fn new(log: Arc<Log>, offset: Offset) -> Self {
-        Self { log, next: offset, place: None, reader: None, skipped: Vec::new() }
+        Self { log, next: offset, place: None, reader: None, skipped: Vec::new(), awaited: None }
     }
 
     /// A cursor before the frame at `position`, one that the segment's index named.
@@ -161,13 +165,13 @@ impl Cursor {
         };
         // The log may begin within the segment.
         let next = next.max(log.start());
-        Self { log, next, place: Some((Arc::clone(segment), position)), reader: None, skipped: Vec::new() }
+        Self { place: Some((Arc::clone(segment), position)), ..Self::new(log, next) }
     }
 
     /// Goes to another offset. Whether it is in the log shows at the next read.
     pub(crate) fn seek(&mut self, offset: Offset) {
         if offset != self.next {
-            (self.next, self.place, self.reader) = (offset, None, None);
+            (self.next, self.place, self.reader, self.awaited) = (offset, None, None, None);
         }
     }
 
@@ -252,6 +256,33 @@ impl Cursor {
         }
     }
 
+    /// As [`next`](Self::next), for who waits for the partition's news: what is being repaired is not there yet.
+    #[inline]
+    pub(crate) fn next_when_repaired(&mut self, visible: Offset) -> Result<Option<Fetched>> {
+        if self.awaits_repair() {
+            return Ok(None);
+        }
+        let found = self.next(visible);
+        self.awaited = if let Err(Error::Damaged(_)) = found { self.log.report_damage(self.next) } else { None };
+        if self.awaited.is_some() { Ok(None) } else { found }
+    }
+
+    /// Whether that has stopped before damage which is still being repaired.
+    pub(crate) fn awaits_repair(&self) -> bool {
+        self.awaited.is_some_and(|suspect| self.log.spec.workers.suspects.is_awaited(suspect))
+    }
+
+    /// As [`next`](Self::next), but it waits for a repair, as a thread.
+    pub(crate) fn next_by(&mut self, visible: Offset, deadline: Deadline) -> Result<Option<Fetched>> {
+        loop {
+            let found = self.next_when_repaired(visible);
+            let Some(suspect) = self.awaited.take() else { return found };
+            if !self.log.spec.workers.suspects.wait(suspect, deadline) {
+                return self.next(visible);
+            }
+        }
+    }
+
     /// The segment and byte to go on at. `None`: a segment that cannot be opened was passed over.
     fn locate(&mut self) -> Result<Option<(Arc<Segment>, u64)>> {
         if let Some(place) = self.place.take() {
@@ -306,6 +337,11 @@ impl Cursor {
             reason,
         };
         if !self.passes_over() {
+            if self.log.is_replica() {
+                self.log.report_damage(self.next);
+                // The next read may find another file.
+                self.place = None;
+            }
             return Err(Error::Damaged(Arc::new(damage)));
         }
         self.log.put_aside(path);

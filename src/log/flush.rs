@@ -427,6 +427,25 @@ impl Flush {
         is_known.then_some(journal.recovery_point.segment)
     }
 
+    /// Syncs the sealed segments, and moves the recovery point behind them.
+    #[cfg(feature = "network")]
+    pub(crate) fn pass_sealed(&self, log: &Log) -> Result<()> {
+        let Some(base) = self.last_segment().map(|last| last.base_offset()) else { return Ok(()) };
+        if self.recovery_segment() >= Some(base) {
+            return Ok(());
+        }
+        self.mark_open(log)?;
+        // A name is new until the first sync of a session, which settles what a dead process has left.
+        self.lead_until(log, |state| state.unsynced.len() <= 1 && !state.has_new_name && self.durable() >= base)?;
+        let mut journal = self.journal.lock();
+        if journal.is_unsettled || journal.recovery_point.segment >= base {
+            return Ok(());
+        }
+        let behind = RecoveryPoint { offset: base, segment: base, position: FIRST_FRAME };
+        let written = journal.write(log, behind, Left::Open);
+        written.map_err(|e| Error::io("note the recovery point in", log.spec.dir.join(CONTROL), e))
+    }
+
     /// Notes the recovery point durably, so that no recovery ever begins before it.
     pub(crate) fn hold_recovery_point(&self, log: &Log) -> Result<()> {
         let written = {

@@ -10,6 +10,8 @@ pub(crate) mod worker;
 pub(crate) mod settings;
 pub(crate) mod budget;
 pub(crate) mod fence;
+#[cfg_attr(not(feature = "network"), allow(dead_code, reason = "other hosts come with the network"))]
+pub(crate) mod suspects;
 pub(crate) mod segments;
 pub(crate) mod flush;
 pub(crate) mod writer;
@@ -18,6 +20,8 @@ pub(crate) mod remote;
 pub(crate) mod cursor;
 pub(crate) mod retention;
 pub(crate) mod compaction;
+#[cfg(feature = "network")]
+pub(crate) mod repair;
 
 use std::fmt;
 use std::ops::Range;
@@ -36,6 +40,7 @@ use crate::log::flush::{Flush, Found, Why};
 use crate::log::remote::Remote;
 use crate::log::segments::Segments;
 use crate::log::settings::Settings;
+use crate::log::suspects::{Outlook, Suspect, Suspects};
 use crate::log::worker::Worker;
 use crate::log::writer::LogWriter;
 use crate::storage::checkpoint::Owner;
@@ -82,6 +87,8 @@ pub(crate) struct Workers {
     pub(crate) prepare: Arc<Worker<Weak<Log>>>,
     /// Syncs what nobody waits for.
     pub(crate) flush: Arc<Worker<(Weak<Log>, Why)>>,
+    /// What a task of the node is to repair, in a cluster.
+    pub(crate) suspects: Arc<Suspects>,
 }
 
 impl Workers {
@@ -92,6 +99,7 @@ impl Workers {
         Self {
             prepare: Arc::new(Worker::new("headwater-prepare", prepare)),
             flush: Arc::new(Worker::new("headwater-flush", flush)),
+            suspects: Arc::new(Suspects::new()),
         }
     }
 }
@@ -454,6 +462,21 @@ impl Log {
 
     fn passes_over_damage(&self) -> bool {
         self.spec.on_damage != OnDamage::Refuse
+    }
+
+    /// A read has met damage at `offset`: a replica has it repaired. What to wait for, if that is worth it.
+    fn report_damage(&self, offset: Offset) -> Option<Suspect> {
+        let suspect = self.suspect(offset);
+        (self.is_replica() && self.spec.workers.suspects.report(suspect) == Outlook::Awaited).then_some(suspect)
+    }
+
+    /// Whether the segment of `offset` is being repaired. The partition has news when that ends.
+    pub(crate) fn awaits_repair(&self, offset: Offset) -> bool {
+        self.is_replica() && self.spec.workers.suspects.is_awaited(self.suspect(offset))
+    }
+
+    fn suspect(&self, offset: Offset) -> Suspect {
+        Suspect { place: self.place(), base: self.segments.base_of(offset).unwrap_or(0) }
     }
 
     /// Copies a damaged file aside, where that was asked for.

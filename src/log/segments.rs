@@ -149,7 +149,7 @@ impl Segments {
         let Some((slot, end)) = self.find(offset) else {
             // In the log, and before every segment that is there.
             let next = self.slots.read().first().map_or_else(|| log.end(), |first| first.base);
-            return Err(self.damaged(&log.spec, offset, next, "the file is missing"));
+            return Err(self.damaged(log, offset, next, "the file is missing"));
         };
         let mut cached = slot.segment.lock();
         if let Some(segment) = cached.upgrade() {
@@ -164,14 +164,14 @@ impl Segments {
             Ok(Err(NoHeader::Version(found))) => {
                 return Err(Error::UnsupportedVersion { path: path(), found, supported: VERSION_SUPPORTED });
             }
-            Ok(Err(NoHeader::Damaged(reason))) => return Err(self.damaged(spec, slot.base, end, reason)),
+            Ok(Err(NoHeader::Damaged(reason))) => return Err(self.damaged(log, slot.base, end, reason)),
             // Between the look at the list and this compaction has put another one in its place, which has it all.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound && !self.has(&slot) => {
                 drop(cached);
                 return self.open_as(log, offset, is_durable);
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                return Err(self.damaged(spec, slot.base, end, "the file is missing"));
+                return Err(self.damaged(log, slot.base, end, "the file is missing"));
             }
             Err(error) => return Err(Error::io("open", path(), error)),
         };
@@ -179,7 +179,9 @@ impl Segments {
         Ok(segment)
     }
 
-    fn damaged(&self, spec: &LogSpec, from: Offset, to: Offset, reason: &'static str) -> Error {
+    fn damaged(&self, log: &Log, from: Offset, to: Offset, reason: &'static str) -> Error {
+        log.report_damage(from);
+        let spec = &log.spec;
         let path = FileName::Segment(from).path(&spec.dir);
         Error::Damaged(Arc::new(Damage { partition: spec.partition.clone(), path, position: 0, from, to, reason }))
     }

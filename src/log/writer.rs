@@ -125,13 +125,16 @@ impl LogWriter {
     }
 
     /// Begins a new segment if the last one is too old, or if everything in it is and the log still ends at `expired`:
-    /// only sealed segments can be let go. Whether it did.
+    /// only sealed segments can be let go, or repaired. [`Offset::MAX`] stands for any end. Whether it did.
     ///
     /// # Errors
     /// As [`append`](Self::append).
     pub(crate) fn roll_if_old(&mut self, now: Timestamp, expired: Option<Offset>) -> Result<bool> {
-        let is_empty = self.current.as_ref().is_none_or(|current| current.segment().base_offset() == self.end);
-        let is_to_roll = self.is_old(now) || expired == Some(self.end);
+        let is_forced = expired == Some(Offset::MAX);
+        // After a crash the last segment may be sealed, with none behind it.
+        let last = if is_forced { self.log.segments.base_of(self.end) } else { self.segment() };
+        let is_empty = last.is_none_or(|base| base == self.end);
+        let is_to_roll = is_forced || self.is_old(now) || expired == Some(self.end);
         if is_empty || !is_to_roll || self.log.fence().is_some() {
             return Ok(false);
         }

@@ -200,7 +200,8 @@ impl Line {
         let jobs = self.jobs.lock();
         let is_due = jobs.state.next_tick().is_some_and(|due| due <= self.clock.uptime());
         let is_gone = self.topic.check_open().is_err();
-        is_gone || is_due || jobs.state.has_work() || (jobs.state.len() < self.window && self.unread(&jobs) > 0)
+        let can_read = || self.unread(&jobs) > 0 && !self.partition.log().awaits_repair(jobs.state.next());
+        is_gone || is_due || jobs.state.has_work() || (jobs.state.len() < self.window && can_read())
     }
 
     /// When something is to be done without anybody's doing, by the clock's uptime.

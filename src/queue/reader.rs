@@ -140,7 +140,7 @@ impl Reader {
             self.position = log.start();
             self.cursor.seek(self.position);
         }
-        let fetched = self.cursor.next(log.durable_end());
+        let fetched = self.cursor.next_when_repaired(log.durable_end());
         for damage in self.cursor.take_skipped() {
             self.partition.count_skipped(damage.to - damage.from);
             self.position = self.position.max(damage.to);

@@ -9,6 +9,7 @@ mod simulation;
 
 mod groups;
 mod operations;
+mod repair;
 mod rules;
 #[cfg(unix)]
 mod processes;

@@ -45,15 +45,19 @@ impl Told {
     fn new(alert: &'static str) -> Self {
         Self { alert, time: show(SystemTime::now().into()), ..Self::default() }
     }
+
+    fn of_partition(alert: &'static str, TopicPartition { topic, partition }: &TopicPartition) -> Self {
+        Self { topic: Some(topic.to_string()), partition: Some(*partition), ..Self::new(alert) }
+    }
 }
 
 impl From<Alert> for Told {
     fn from(alert: Alert) -> Self {
         let message = alert.to_string();
         let told = match alert {
-            Alert::PartitionFenced { partition: TopicPartition { topic, partition }, .. } => {
-                Self { topic: Some(topic.to_string()), partition: Some(partition), ..Self::new("partition_fenced") }
-            }
+            Alert::PartitionFenced { partition, .. } => Self::of_partition("partition_fenced", &partition),
+            Alert::SegmentRepaired { damage } => Self::of_partition("segment_repaired", &damage.partition),
+            Alert::RepairOverdue { damage, .. } => Self::of_partition("repair_overdue", &damage.partition),
             Alert::MemberEvicted { group, .. } => Self { group: Some(group), ..Self::new("member_evicted") },
             Alert::GroupBehind { group, lag, .. } => {
                 Self { group: Some(group), lag: Some(lag), ..Self::new("group_behind") }

@@ -44,6 +44,7 @@ impl Node {
             }
             Request::Propose(shard, command) => encode(&self.propose_here(shard, command).await),
             Request::Fetch { place, from, until } => encode(&blocking(|| self.fetch(place, from, until))),
+            Request::Refetch { place, from, until } => encode(&blocking(|| self.refetch(place, from, until))),
             Request::Hail(_) => encode(&self.greeting()),
             Request::Found { charter, founders } => encode(&self.take_place(charter, founders)),
             Request::Join { name, address, attempt } => encode(&self.let_in(name, address, attempt).await),
@@ -117,10 +118,16 @@ impl Node {
             let partition = self.registry().partition(place(at))?;
             let log = partition.log();
             let mut cursor = Cursor::new(Arc::clone(log), from.max(log.start()));
+            // Once: what is appended meanwhile must not pass for a gap.
+            let end = log.end();
             let (mut batches, mut bytes) = (Vec::new(), 0);
-            while bytes < REQUEST_BYTES
-                && let Some(fetched) = cursor.next(until.min(log.end()))?
-            {
+            while bytes < REQUEST_BYTES {
+                let fetched = match cursor.next(until.min(end)) {
+                    // What lies before it may be just what the other one lacks.
+                    Err(Error::Damaged(_)) if !batches.is_empty() => None,
+                    fetched => fetched?,
+                };
+                let Some(fetched) = fetched else { break };
                 bytes += fetched.len();
                 batches.push(Batch {
                     base: fetched.base_offset(),
@@ -130,12 +137,18 @@ impl Node {
                 });
             }
             // That nothing is left up to there is an answer, too.
-            if batches.is_empty() && until <= log.end() {
+            if batches.is_empty() && until <= end {
                 batches.push(Batch { base: until, end: until, max_timestamp: 0, bytes: Bytes::new() });
             }
             Ok(batches)
         };
         fetch().map_err(|error| Fault::Refused(error.to_string()))
+    }
+
+    fn refetch(&self, at: RawPlace, from: Offset, until: Offset) -> Result<Vec<Batch>, Fault> {
+        let batches = self.fetch(at, from, until)?;
+        let has_all = self.registry().partition(place(at)).is_ok_and(|partition| partition.log().start() <= from);
+        if has_all { Ok(batches) } else { Err(Fault::Refused(format!("the log begins behind offset {from}"))) }
     }
 
     /// Goes on from where another node was: first the records, then the rest.

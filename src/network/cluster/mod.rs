@@ -6,7 +6,8 @@
 //!   groups that it coordinates; `recovery`, how it goes on alone; `rules`, who may do what and how much; `node`, all of it.
 //! - What it does: `handover`, how another comes to lead; `status`; `reception`, for programs that are no members; `answers`;
 //!   `founding`, how it comes to its place; `compliance` with the rules; `transactions`, which somebody has to end; `rounds`;
-//!   `carrier`, for members of groups; `crew`, the threads; `clients`, what Kafka's clients are told of it.
+//!   `repair` of damaged segments; `carrier`, for members of groups; `crew`, the threads;
+//!   `clients`, what Kafka's clients are told of it.
 //! - Who is no member: `guide`, whom it asks; `visitor`, its broker. `simulation`: how tests run nodes on simulated machines.
 
 pub(crate) mod settings;
@@ -27,6 +28,7 @@ pub(crate) mod answers;
 pub(crate) mod founding;
 pub(crate) mod compliance;
 pub(crate) mod transactions;
+pub(crate) mod repair;
 pub(crate) mod rounds;
 pub(crate) mod carrier;
 pub(crate) mod crew;
@@ -248,6 +250,9 @@ impl Running {
         let crew = Crew::new();
         let service = Arc::new(Answering(Arc::clone(&node)));
         crew.spawn(serve(acceptor, service, security, Limits::default()));
+        // Apart from the rounds: consumers wait for it also where the node takes part no more.
+        crew.spawn(repair::look_after(Arc::clone(&node)));
+        crew.spawn(repair::scrub(Arc::clone(&node)));
         let running = Arc::clone(&node);
         crew.spawn(async move {
             let Err(error) = rounds::run(&running).await;

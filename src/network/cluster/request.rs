@@ -83,6 +83,12 @@ pub(crate) enum Request {
     Inquire(Inquiry),
     /// What was the last that a shard has decided by now? Most nodes are asked. `Result<u64, Fault>`.
     Last(ShardId),
+    /// As `Fetch`, for a repair: refused where the log begins behind `from`, which would look like a gap of compaction's.
+    Refetch {
+        place: RawPlace,
+        from: Offset,
+        until: Offset,
+    },
 }
 
 impl Request {

@@ -28,6 +28,8 @@ pub struct Cluster {
     pub(crate) log_segment_bytes: u64,
     /// How long it goes by ACLs and users that may be others by now.
     pub(crate) rules_max_age: Duration,
+    /// Between two readings of all that it has.
+    pub(crate) scrub_interval: Option<Duration>,
     /// The cluster of which only this node is left.
     pub(crate) lost: Option<String>,
     security: Option<PeerSecurity>,
@@ -47,6 +49,7 @@ impl Cluster {
             patience: Duration::from_secs(30),
             log_segment_bytes: SEGMENT_BYTES_DEFAULT,
             rules_max_age: Duration::from_secs(30),
+            scrub_interval: Some(Duration::from_secs(3600)),
             lost: None,
             security: None,
         }
@@ -103,6 +106,13 @@ impl Cluster {
     #[doc(alias = "broker.session.timeout.ms")]
     pub fn rules_max_age(mut self, age: Duration) -> Self {
         self.rules_max_age = age;
+        self
+    }
+
+    /// How long a node rests, after its start and after each time, before it reads all its records, at about 4 MiB a
+    /// second: so damage is found and repaired where nobody else reads. `None`: never. Default: an hour.
+    pub fn scrub_interval(mut self, interval: impl Into<Option<Duration>>) -> Self {
+        self.scrub_interval = interval.into();
         self
     }
 

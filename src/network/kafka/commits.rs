@@ -118,6 +118,10 @@ async fn note(session: &Session, request: &OffsetCommitRequest<'_>, wanted: &[Wa
     let opened = session.blocking(|| {
         // What was decided and is not carried out comes first, or it would take the group back later. What is damaged never is.
         match Transactions::if_any(session.broker()) {
+            // Unless other nodes have it.
+            Err(error @ Error::Damaged(_)) if session.broker().registry().home().replication.get().is_some() => {
+                return Err(error);
+            }
             Ok(_) | Err(Error::Damaged(_) | Error::UnsupportedVersion { .. }) => {}
             Err(error) => return Err(error),
         }

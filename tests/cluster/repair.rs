@@ -1,0 +1,297 @@
+//! Damage on a running node is repaired from the others (P11). What fails here in the field: a consumer that ends at a bad
+//! sector though two more copies are there, a gap that is handed on to new nodes, and copies that rot unread one by one.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use headwater::fs::{Fs, Simulated};
+use headwater::time::Clock;
+use headwater::{
+    Alert, Broker, CleanupPolicy, Cluster, Consumer, Error, OnDamage, Record, Start, Timestamp, Topic, TopicConfig,
+    memory,
+};
+
+use crate::{addresses, until};
+
+const PATIENCE: Duration = Duration::from_secs(30);
+/// Fifteen fill a segment.
+const RECORDS: u64 = 70;
+
+/// What happens to a file, at a position.
+type Harm = fn(&Simulated, &Path, usize) -> std::io::Result<()>;
+
+/// Three nodes with the topic `orders`.
+struct Three {
+    seeds: Vec<String>,
+    disks: Vec<Simulated>,
+    nodes: Vec<Option<Broker>>,
+    clock: Clock,
+}
+
+fn value(number: u64) -> Vec<u8> {
+    format!("{:.<3900}", format!("<order {number}>")).into_bytes()
+}
+
+impl Three {
+    fn new(policy: CleanupPolicy) -> Self {
+        let (disks, clock) = ((0..3).map(Simulated::new).collect(), Clock::manual(Timestamp(1_700_000_000_000)));
+        let mut three = Self { seeds: addresses(3), disks, nodes: vec![None; 3], clock };
+        (0..3).for_each(|at| three.open(at, |cluster| cluster));
+        let mut config = TopicConfig::default();
+        (config.segment_bytes, config.max_message_bytes) = (64 << 10, 16_000);
+        (config.cleanup_policy, config.min_dirty_percent) = (policy, 0);
+        three.node(0).topic("orders").config(config).create().expect("made");
+        three.send(0..RECORDS);
+        three
+    }
+
+    fn open(&mut self, at: usize, with: impl FnOnce(Cluster) -> Cluster) {
+        self.close(at);
+        let cluster = Cluster::new(["a", "b", "c"][at], &self.seeds[at]).seeds(&self.seeds).bootstrap_expect(3);
+        // A simulated disk pays for each byte of a file.
+        let cluster = cluster.shards(2).log_segment_bytes(256 << 10).insecure();
+        let broker = Broker::builder().fs(self.disks[at].clone()).data_dir("/data").clock(self.clock.clone());
+        // Which a node is not to heed.
+        let broker = broker.min_free_bytes(0).on_damage(OnDamage::Skip);
+        self.nodes[at] = Some(broker.cluster(with(cluster)).open().expect("a node"));
+    }
+
+    fn close(&mut self, at: usize) {
+        self.nodes[at].take().into_iter().for_each(|node| node.close(PATIENCE).expect("closed"));
+    }
+
+    fn node(&self, at: usize) -> &Broker {
+        self.nodes[at].as_ref().expect("it runs")
+    }
+
+    fn orders(&self, at: usize) -> Topic {
+        until("the topic", || self.node(at).topic("orders").open().is_ok());
+        self.node(at).topic("orders").open().expect("there")
+    }
+
+    fn reader(&self, at: usize) -> Consumer {
+        self.orders(at).consumer(Start::Earliest).build().expect("a reader")
+    }
+
+    /// Sends records, each with a key of its own, and waits until all have them.
+    fn send(&self, offsets: std::ops::Range<u64>) {
+        let mut producer = self.orders(0).producer().expect("a producer");
+        for offset in offsets.clone() {
+            producer.send(Record::new(&value(offset)).key(&offset.to_be_bytes())).expect("sent");
+        }
+        until("all to have them", || (0..3).all(|at| self.orders(at).offsets(0).expect("there").end == offsets.end));
+    }
+
+    /// The segment of a node that has these bytes, and where.
+    fn find(&self, at: usize, wanted: &[u8]) -> (PathBuf, usize) {
+        let disk = &self.disks[at];
+        let is_segment = |path: &PathBuf| path.starts_with("/data/topics") && path.extension() == Some("log".as_ref());
+        let found = disk.files().into_iter().filter(is_segment).find_map(|path| {
+            let position = disk.read_file(&path).ok()?.windows(wanted.len()).position(|bytes| bytes == wanted)?;
+            Some((path, position))
+        });
+        found.expect("it was written")
+    }
+
+    fn flip(&self, at: usize, wanted: &[u8]) {
+        let (path, position) = self.find(at, wanted);
+        self.disks[at].corrupt(path, |bytes| bytes[position] ^= 1).expect("there");
+    }
+}
+
+/// Reads on up to an offset; the offsets of the values that came.
+fn read(reader: &mut Consumer, end: u64) -> Vec<u64> {
+    let mut offsets = Vec::new();
+    while offsets.last() != Some(&(end - 1)) {
+        let batch = reader.poll(PATIENCE).expect("polled").expect("there is more");
+        for record in batch.iter().filter(|record| !record.value().is_empty()) {
+            assert!(record.value() == value(record.offset()), "offset {} has other bytes", record.offset());
+            offsets.push(record.offset());
+        }
+    }
+    offsets
+}
+
+fn until_repaired(alerts: &mut memory::Consumer<Alert>) {
+    until("the repair", || matches!(alerts.try_recv(), Ok(Some(Alert::SegmentRepaired { .. }))));
+}
+
+fn impatient(cluster: Cluster) -> Cluster {
+    cluster.request_timeout(Duration::from_millis(50))
+}
+
+#[test]
+fn a_consumer_notices_nothing_whatever_has_happened_to_a_segment() {
+    let mut three = Three::new(CleanupPolicy::Delete);
+    // No sealed segment is mapped any more.
+    three.open(2, |cluster| cluster);
+    let (disk, mut alerts) = (three.disks[2].clone(), three.node(2).alerts().expect("ours"));
+    let harms: [(u64, Harm); 6] = [
+        (20, |disk, path, at| disk.corrupt(path, |bytes| bytes[at] ^= 1)),
+        (20, |disk, path, at| disk.corrupt(path, |bytes| bytes[at..at + 4096].fill(0))),
+        (35, |disk, path, at| disk.corrupt(path, |bytes| bytes.truncate(at))),
+        (50, |disk, path, _| disk.corrupt(path, |bytes| bytes[20] ^= 1)),
+        (5, |disk, path, _| disk.remove(path)),
+        (RECORDS - 1, |disk, path, at| disk.corrupt(path, |bytes| bytes[at] ^= 1)),
+    ];
+    for (offset, harm) in harms {
+        let (mut reader, (path, position)) = (three.reader(2), three.find(2, &value(offset)));
+        harm(&disk, &path, position).expect("there");
+        assert_eq!(read(&mut reader, RECORDS), Vec::from_iter(0..RECORDS));
+        until_repaired(&mut alerts);
+    }
+    assert_eq!(disk.files().iter().filter(|path| path.starts_with("/data/quarantine")).count(), 4);
+    three.send(RECORDS..RECORDS + 5);
+    (0..2).for_each(|at| three.close(at));
+    three.open(2, impatient);
+    assert_eq!(read(&mut three.reader(2), RECORDS + 5), Vec::from_iter(0..RECORDS + 5));
+}
+
+#[test]
+fn files_that_went_missing_while_the_node_was_closed_come_back() {
+    let mut three = Three::new(CleanupPolicy::Delete);
+    three.orders(2).delete_records_before(0, 3).expect("decided");
+    three.close(2);
+    for offset in [5, 35] {
+        three.disks[2].remove(&three.find(2, &value(offset)).0).expect("there");
+    }
+    three.open(2, |cluster| cluster);
+    assert_eq!(read(&mut three.reader(2), RECORDS), Vec::from_iter(3..RECORDS));
+}
+
+#[test]
+fn one_good_copy_of_each_batch_is_enough() {
+    for policy in [CleanupPolicy::Delete, CleanupPolicy::Compact] {
+        let three = Three::new(policy);
+        for (at, offset) in [(0, 20), (0, 21), (1, 21), (1, 22), (2, 20), (2, 22)] {
+            three.flip(at, &value(offset));
+        }
+        (0..3).for_each(|at| assert_eq!(read(&mut three.reader(at), RECORDS), Vec::from_iter(0..RECORDS)));
+    }
+}
+
+#[test]
+fn while_nobody_can_help_readers_are_told_and_then_they_go_on() {
+    let mut three = Three::new(CleanupPolicy::Delete);
+    (0..2).for_each(|at| three.close(at));
+    three.open(2, impatient);
+    three.flip(2, &value(20));
+    let (mut reader, mut alerts) = (three.reader(2), three.node(2).alerts().expect("ours"));
+    assert_eq!(read(&mut reader, 20), Vec::from_iter(0..20));
+    let told = reader.poll(PATIENCE).map(drop).expect_err("nobody has it");
+    assert!(matches!(&told, Error::Damaged(damage) if (damage.from, damage.to) == (20, 21)), "{told}");
+    assert!(matches!(alerts.try_recv(), Ok(Some(Alert::RepairOverdue { .. }))));
+    three.open(1, |cluster| cluster);
+    until_repaired(&mut alerts);
+    assert_eq!(read(&mut reader, RECORDS), Vec::from_iter(20..RECORDS));
+}
+
+#[test]
+fn damage_that_nobody_reads_is_found() {
+    let mut three = Three::new(CleanupPolicy::Delete);
+    three.open(2, |cluster| cluster.scrub_interval(Duration::ZERO));
+    let mut alerts = three.node(2).alerts().expect("ours");
+    three.flip(2, &value(20));
+    until_repaired(&mut alerts);
+    three.find(2, &value(20));
+}
+
+#[test]
+fn a_deleted_key_does_not_come_back_where_replicas_have_compacted_differently() {
+    let mut three = Three::new(CleanupPolicy::Compact);
+    three.orders(0).producer().expect("a producer").send(Record::tombstone(&5_u64.to_be_bytes())).expect("sent");
+    three.send(RECORDS + 1..100);
+    (0..3).for_each(|at| three.open(at, |cluster| cluster));
+    // Two let go of the value, and then of its tombstone. The third has the value, and loses the tombstone.
+    for at in [0, 1, 0, 1] {
+        three.orders(at);
+        three.node(at).housekeep().expect("compacted");
+        three.clock.advance(Duration::from_secs(25 * 3600));
+    }
+    let (_open, mut alerts) = (three.orders(2), three.node(2).alerts().expect("ours"));
+    let (path, position) = three.find(2, &value(RECORDS - 1));
+    three.disks[2].corrupt(path, |bytes| bytes[position..position + 4096].fill(0)).expect("there");
+    // Compaction is the only one who reads.
+    three.node(2).housekeep().expect("compacted");
+    until_repaired(&mut alerts);
+    let kept = (0..100).filter(|offset| ![5, RECORDS].contains(offset));
+    assert_eq!(read(&mut three.reader(2), 100), Vec::from_iter(kept));
+}
+
+#[test]
+fn a_group_and_a_queue_go_on_where_they_were() {
+    let mut three = Three::new(CleanupPolicy::Delete);
+    let join = |node: &Broker, group| node.consumer(group, Start::Earliest).topics(["orders"]).max_poll_records(10);
+    let groups = ["billing", "shipping", "mailing"];
+    for group in groups {
+        let mut member = join(three.node(0), group).build().expect("a member");
+        member.poll(PATIENCE).expect("polled").expect("there are some").commit().expect("committed");
+    }
+    three.node(0).topic("later").create().expect("made");
+    until("all to have heard of it", || (0..3).all(|at| three.node(at).topic("later").open().is_ok()));
+    (0..3).for_each(|at| three.close(at));
+    // Whoever comes to coordinate.
+    (0..3).for_each(|at| three.flip(at, groups[at].as_bytes()));
+    (0..3).for_each(|at| three.open(at, |cluster| cluster));
+    for group in groups {
+        let mut member = join(three.node(0), group).build().expect("a member");
+        assert_eq!(read(&mut member, RECORDS), Vec::from_iter(10..RECORDS));
+    }
+    three.flip(0, &value(0));
+    let queue = three.node(0).queue("packers").topic("orders").build().expect("a queue");
+    assert_eq!(queue.take(PATIENCE).expect("taken").expect("there is one").offset(), 0);
+}
+
+#[test]
+fn a_kafka_client_is_told_to_ask_again() {
+    const KAFKA_STORAGE_ERROR: i16 = 56;
+    let three = Three::new(CleanupPolicy::Delete);
+    // Whoever leads.
+    (0..3).for_each(|at| three.flip(at, &value(20 + at as u64)));
+    let ports: Vec<_> = (0..3).map(|at| three.node(at).listen("127.0.0.1:0").expect("a port")).collect();
+    let fetch = |at: usize| {
+        let int = i32::to_be_bytes;
+        // Fetch, version 6, of one partition.
+        let head = [&[0, 1, 0, 6][..], &int(1), &[0, 0], &int(-1), &int(0), &int(0), &int(1 << 20), &[0]].concat();
+        let (topic, offset) = ([&int(1)[..], b"\0\x06orders", &int(1), &int(0)].concat(), 20 + at as u64);
+        let request = [&head[..], &topic, &offset.to_be_bytes(), &[0; 8], &int(1 << 20)].concat();
+        let mut socket = TcpStream::connect(ports[at].addr()).expect("it listens");
+        socket.write_all(&[&int(request.len() as i32)[..], &request].concat()).expect("asked");
+        // Length, correlation id, throttle time, the topic as it was asked for, and its error code.
+        let mut answer = vec![0; 12 + topic.len() + 2];
+        socket.read_exact(&mut answer).expect("answered");
+        i16::from_be_bytes(*answer.last_chunk().expect("two bytes"))
+    };
+    until("the error", || (0..3).any(|at| fetch(at) == KAFKA_STORAGE_ERROR));
+    until("the records", || (0..3).any(|at| fetch(at) == 0));
+}
+
+#[test]
+fn a_power_cut_at_any_moment_of_a_repair_leaves_the_old_segment_or_the_new() {
+    const HIT: u64 = RECORDS - 3;
+    let mut three = Three::new(CleanupPolicy::Delete);
+    three.open(2, |cluster| cluster);
+    three.flip(2, &value(HIT));
+    let (mut reader, images) = (three.reader(2), Arc::new(Mutex::new(Vec::new())));
+    let theirs = Arc::clone(&images);
+    three.disks[2].on_operation(move |disk, _| theirs.lock().expect("ours").push(disk.crash(disk.operations())));
+    read(&mut reader, RECORDS);
+    three.disks[2].on_operation(|_, _| ());
+    let mut images = std::mem::take(&mut *images.lock().expect("ours"));
+    images.push(three.disks[2].crash(0));
+    (0..3).for_each(|at| three.close(at));
+    let mut are_repaired = Vec::new();
+    for image in images {
+        three.disks[2] = image;
+        three.open(2, impatient);
+        let from = |offset| three.orders(2).consumer(Start::Offset(offset)).build().expect("a reader");
+        let before = three.reader(2).poll(PATIENCE).expect("polled").expect("there are some").len() as u64;
+        assert!([HIT, RECORDS].contains(&before), "{before} records are left");
+        assert_eq!(read(&mut from(HIT + 1), RECORDS), Vec::from_iter(HIT + 1..RECORDS));
+        are_repaired.push(before == RECORDS);
+    }
+    assert_eq!((are_repaired.first(), are_repaired.last()), (Some(&false), Some(&true)));
+}
