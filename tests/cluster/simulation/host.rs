@@ -71,6 +71,10 @@ pub(crate) struct Host {
     pub(crate) writers: Cell<u8>,
     /// A member that it is to have removed.
     pub(crate) dismisses: Cell<Option<&'static str>>,
+    /// One of its files was corrupted at some time.
+    pub(crate) is_corrupted: Cell<bool>,
+    /// Another reader is to begin at the start.
+    pub(crate) rereads: Cell<bool>,
 }
 
 impl Host {
@@ -89,6 +93,8 @@ impl Host {
             seen: RefCell::default(),
             writers: Cell::new(0),
             dismisses: Cell::new(None),
+            is_corrupted: Cell::new(false),
+            rereads: Cell::new(false),
         }
     }
 
@@ -135,7 +141,10 @@ impl Host {
                 host.writers.set(host.writers.get() - 1);
             });
         }
-        self.read(&topic).await
+        for number in READER.. {
+            self.read(&topic, self.client(number)).await?;
+        }
+        Ok(())
     }
 
     fn settings(&self) -> Cluster {
@@ -146,6 +155,7 @@ impl Host {
             .shards(2)
             .request_timeout(Duration::from_secs(10))
             .log_segment_bytes(SEGMENT_BYTES)
+            .scrub_interval(Duration::from_secs(15))
             .insecure()
     }
 
@@ -184,12 +194,19 @@ impl Host {
         Ok(())
     }
 
-    async fn read(&self, topic: &Topic) -> headwater::Result<()> {
-        let reader = self.client(READER);
+    async fn read(&self, topic: &Topic, reader: Client) -> headwater::Result<()> {
+        self.seen.borrow_mut().clear();
         let mut consumer = topic.consumer(Start::Earliest).build()?;
         self.reader.set(Some(reader));
-        loop {
-            let batch = consumer.poll_async().await?;
+        while !self.rereads.take() {
+            let batch = match consumer.poll_async().await {
+                // The others may be out of reach for long. If it is never repaired, this host hangs.
+                Err(Error::Damaged(_)) if self.is_corrupted.get() => {
+                    sleep(Duration::from_millis(200)).await;
+                    continue;
+                }
+                polled => polled?,
+            };
             for record in batch.iter() {
                 let place: Place = (record.partition(), record.offset());
                 match decode(record.value()) {
@@ -199,6 +216,7 @@ impl Host {
                 self.seen.borrow_mut().insert(place.0, place.1 + 1);
             }
         }
+        Ok(())
     }
 
     /// Whether its reader has seen everything that anybody has heard of, and nobody writes here any more.

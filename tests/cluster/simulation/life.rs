@@ -8,7 +8,7 @@ use std::sync::Once;
 use std::time::{Duration, UNIX_EPOCH};
 
 use headwater::Timestamp;
-use headwater::fs::Simulated;
+use headwater::fs::{Fs, Simulated};
 use headwater::simulation::load_dice;
 use headwater::time::Clock;
 use turmoil::Sim;
@@ -45,10 +45,11 @@ pub(crate) enum Fault {
     Join,
     Leave,
     DiskLoss,
+    Corruption,
 }
 
 impl Fault {
-    const ALL: [(Self, &str); 14] = [
+    const ALL: [(Self, &str); 15] = [
         (Self::PowerCut, "power cuts"),
         (Self::PowerCutOfAll, "power cuts of all"),
         (Self::Kill, "kills"),
@@ -63,6 +64,7 @@ impl Fault {
         (Self::Join, "joins"),
         (Self::Leave, "leaves"),
         (Self::DiskLoss, "lost disks"),
+        (Self::Corruption, "corrupted files"),
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -106,6 +108,8 @@ struct Life {
     are_links_troubled: bool,
     /// At most once: records are safe while most of their copies are.
     has_lost_a_member: bool,
+    /// For the same reason, the one host that loses files or has them corrupted.
+    unlucky: Option<usize>,
 }
 
 /// Runs a cluster for about a minute.
@@ -167,7 +171,17 @@ impl Life {
             sim.host(host.name, move || Rc::clone(&theirs).live());
         }
         let (agenda, faults) = Default::default();
-        Self { sim, random, world, hosts, agenda, faults, are_links_troubled: false, has_lost_a_member: false }
+        Self {
+            sim,
+            random,
+            world,
+            hosts,
+            agenda,
+            faults,
+            are_links_troubled: false,
+            has_lost_a_member: false,
+            unlucky: None,
+        }
     }
 
     fn problems(&self) -> std::cell::Ref<'_, Vec<String>> {
@@ -239,7 +253,9 @@ impl Life {
         if on.is_empty() {
             return;
         }
+        let loses_records = matches!(fault, Fault::Leave | Fault::DiskLoss | Fault::Corruption);
         let one = self.random.pick(&on);
+        let one = if loses_records { *self.unlucky.get_or_insert(one) } else { one };
         let others: Vec<usize> = on.iter().copied().filter(|at| *at != one).collect();
         match fault {
             Fault::PowerCut => {
@@ -277,6 +293,11 @@ impl Life {
                 }
                 self.later(SOON, Step::Renew(one));
             }
+            Fault::Corruption => {
+                if !self.corrupt(one) {
+                    return;
+                }
+            }
             _ if self.are_links_troubled => return,
             _ => {
                 self.trouble_links(fault, one, &others);
@@ -285,6 +306,37 @@ impl Life {
             }
         }
         self.faults.push((self.sim.elapsed(), fault));
+    }
+
+    /// Damages a segment of a partition, if the host has one.
+    fn corrupt(&mut self, at: usize) -> bool {
+        const PAGE: usize = 4096;
+        let (host, random) = (&self.hosts[at], &mut self.random);
+        let machine = host.machine.borrow();
+        let mut segments = machine.files();
+        segments.retain(|path| path.starts_with("/data/topics") && path.extension() == Some("log".as_ref()));
+        segments.retain(|path| machine.read_file(path).is_ok_and(|bytes| bytes.len() > PAGE));
+        if segments.is_empty() {
+            return false;
+        }
+        let which = random.index(segments.len());
+        let path = &segments[which];
+        let is_sealed = segments.get(which + 1).is_some_and(|next| next.parent() == path.parent());
+        let harm = random.below(if is_sealed { 6 } else { 4 });
+        let change = |bytes: &mut Vec<u8>| {
+            let position = random.index(bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0) + 1);
+            match harm {
+                0 | 1 => bytes[position] ^= 1 << random.below(8),
+                2 => bytes.chunks_mut(PAGE).nth(position / PAGE).expect("it is within").fill(0),
+                3 => bytes[random.index(64)] ^= 1,
+                _ => bytes.truncate(position),
+            }
+        };
+        if harm == 5 { machine.remove(path) } else { machine.corrupt(path, change) }.expect("it was listed");
+        host.is_corrupted.set(true);
+        // Or it is left to the scrub, to a node that joins, or to the next start.
+        host.rereads.set(random.one_in(2));
+        true
     }
 
     fn trouble_links(&mut self, fault: Fault, one: usize, others: &[usize]) {
@@ -331,6 +383,7 @@ impl Life {
             self.take(step);
         }
         self.calm_links();
+        self.hosts.iter().for_each(|host| host.rereads.set(host.is_corrupted.get()));
         let since = self.sim.elapsed();
         let mut still = Duration::ZERO;
         while still < STILL && self.problems().is_empty() {
