@@ -57,7 +57,13 @@ fn live(role: &[&str]) {
                     let leader = broker.cluster().expect("a cluster").status().leader_of(&topic, 0);
                     say(&format!("leader {}", leader.unwrap_or(0)));
                 }
-                "full" => disk.is_full.store(true, Ordering::Relaxed),
+                "full" => {
+                    disk.is_full.store(true, Ordering::Relaxed);
+                    // Segments are made ahead and may last until there is room again. A new topic has none.
+                    let ballast = broker.topic(&format!("ballast-{}", broker.topics().len())).segment_bytes(64 << 10);
+                    scope.spawn(|| ballast.open_or_create().ok()?.producer().ok()?.send(Record::new("ballast")).ok());
+                }
+                "short" => say(&format!("short {}", broker.cluster().expect("a cluster").status().is_short_of_space)),
                 "empty" => disk.is_full.store(false, Ordering::Relaxed),
                 "stop" => {
                     is_over.store(true, Ordering::Relaxed);

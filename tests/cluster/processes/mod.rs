@@ -2,15 +2,14 @@
 //! one direction or both, and a disk is full. All the while everybody writes. In the end each acked record is there once,
 //! and at the same offset on all nodes.
 //!
-//! Two minutes with five processes, and what it says of them:
+//! Two minutes with three processes and two with five, and what it says of them:
 //!
 //! ```text
-//! HEADWATER_CLUSTER_SECONDS=120 HEADWATER_CLUSTER_NODES=5 \
-//!   cargo test --release --features network --test cluster leaders_are_killed -- --nocapture
+//! cargo test --release --features network --test cluster leaders_are_killed -- --nocapture
 //! ```
 //!
-//! - `HEADWATER_CLUSTER_SECONDS`: how long the trouble lasts; 12 unless told otherwise
-//! - `HEADWATER_CLUSTER_NODES`: how many processes there are; 3 unless told otherwise
+//! - `HEADWATER_CLUSTER_SECONDS`: how long the trouble lasts; 120 in release, 12 in debug builds
+//! - `HEADWATER_CLUSTER_NODES`: how many processes there are; 3 and then 5 unless told otherwise
 //! - `HEADWATER_SEED`: what happens to whom
 //! - `HEADWATER_CLUSTER_KILLS`: how many leaders are killed while nothing else happens; 2 unless told otherwise
 
@@ -55,7 +54,8 @@ enum Fault {
     FullDisk,
 }
 
-const FAULTS: [Fault; 6] = [Fault::Pause, Fault::Isolation, Fault::Deaf, Fault::Mute, Fault::Slow, Fault::FullDisk];
+/// In their order at first, so that a short run has a disk, a signal and a link; then by chance.
+const FAULTS: [Fault; 6] = [Fault::FullDisk, Fault::Pause, Fault::Isolation, Fault::Deaf, Fault::Mute, Fault::Slow];
 
 /// What all processes have said.
 #[derive(Default)]
@@ -90,8 +90,15 @@ fn held(heard: &Mutex<Heard>) -> MutexGuard<'_, Heard> {
 #[test]
 fn leaders_are_killed_and_no_record_is_lost_or_there_twice() {
     child::live_if_child();
-    let count = setting("HEADWATER_CLUSTER_NODES").unwrap_or(3) as usize;
-    let lasts = Duration::from_secs(setting("HEADWATER_CLUSTER_SECONDS").unwrap_or(12));
+    for count in setting("HEADWATER_CLUSTER_NODES").map_or(vec![3, 5], |count| vec![count as usize]) {
+        kill_leaders(count);
+    }
+}
+
+#[allow(clippy::print_stdout, reason = "it is the test, and says its seed")]
+fn kill_leaders(count: usize) {
+    let usual = if cfg!(debug_assertions) { 12 } else { 120 };
+    let lasts = Duration::from_secs(setting("HEADWATER_CLUSTER_SECONDS").unwrap_or(usual));
     let seed = setting("HEADWATER_SEED").unwrap_or_else(|| u64::from(std::process::id()));
     println!("HEADWATER_SEED={seed} HEADWATER_CLUSTER_NODES={count} HEADWATER_CLUSTER_SECONDS={}", lasts.as_secs());
     let dir = tempfile::tempdir().expect("a directory");
@@ -102,16 +109,20 @@ fn leaders_are_killed_and_no_record_is_lost_or_there_twice() {
     links.mend();
 
     let (since, mut kills) = (Instant::now(), 0);
-    while since.elapsed() < lasts {
+    while since.elapsed() < lasts || kills < 3 {
         let round = Instant::now();
-        let asked = random.index(count);
-        let leader = nodes[asked].leader().unwrap_or(asked);
-        kills += 1;
+        let (asked, mut leader) = (random.index(count), None);
+        until("a leader", || {
+            leader = nodes[asked].leader();
+            leader.is_some()
+        });
+        let leader = leader.expect("it was waited for");
         nodes[leader].kill();
         sleep(ROUND / 5);
         nodes[leader].start(&heard);
         sleep(ROUND / 5);
-        let (one, fault) = (random.index(count), random.pick(&FAULTS));
+        let (one, fault) = (random.index(count), FAULTS.get(kills).copied().unwrap_or_else(|| random.pick(&FAULTS)));
+        kills += 1;
         println!(
             "{:?}: {} was killed, and {fault:?} for {}",
             since.elapsed(),
@@ -120,6 +131,9 @@ fn leaders_are_killed_and_no_record_is_lost_or_there_twice() {
         );
         nodes[one].strike(fault, count, &links);
         sleep(2 * ROUND / 5);
+        if matches!(fault, Fault::FullDisk) {
+            until("the full disk to be felt", || nodes[one].ask("short") == "short true");
+        }
         nodes[one].recover();
         links.mend();
         sleep(ROUND.saturating_sub(round.elapsed()));
