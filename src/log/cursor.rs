@@ -8,9 +8,11 @@ use crate::batch::{BatchError, BatchView, Compression, compression};
 use crate::error::{Damage, Error, Result};
 use crate::log::Log;
 use crate::log::remote::{Reader, Received, Remote};
+use crate::log::suspects::Suspect;
 use crate::storage::frame::HEAD_LEN;
 use crate::storage::name::FileName;
 use crate::storage::segment::{FIRST_FRAME, Found, Segment};
+use crate::time::Deadline;
 use crate::types::Offset;
 
 /// A place in a log.
@@ -19,12 +21,14 @@ pub(crate) struct Cursor {
     log: Arc<Log>,
     next: Offset,
     /// Other hosts have the log up to here: below it a replica that is behind is waited for.
-    awaited: Offset,
+    resumed_at: Offset,
     /// The segment of `next` and where to go on in it; `None` after a seek.
     place: Option<(Arc<Segment>, u64)>,
     /// Of a log that only other hosts have; `None` until the first read, and after a seek.
     reader: Option<Reader>,
     skipped: Vec<Damage>,
+    /// The segment whose repair it has waited for last.
+    awaited: Option<Suspect>,
 }
 
 /// A batch that was found whole, bound to where it lies, which stays for as long.
@@ -152,7 +156,7 @@ impl AsRef<[u8]> for Committed {
 impl Cursor {
     /// A cursor before the record at `offset`.
     pub(crate) fn new(log: Arc<Log>, offset: Offset) -> Self {
-        Self { log, next: offset, awaited: 0, place: None, reader: None, skipped: Vec::new() }
+        Self { log, next: offset, resumed_at: 0, place: None, reader: None, skipped: Vec::new(), awaited: None }
     }
 
     /// A cursor before the frame at `position`, one that the segment's index named.
@@ -163,20 +167,20 @@ impl Cursor {
         };
         // The log may begin within the segment.
         let next = next.max(log.start());
-        Self { log, next, awaited: 0, place: Some((Arc::clone(segment), position)), reader: None, skipped: Vec::new() }
+        Self { place: Some((Arc::clone(segment), position)), ..Self::new(log, next) }
     }
 
     /// Says that somebody has read up to the position before. If that was on another host, this one may not be as far yet.
     pub(crate) fn resume(&mut self) {
         if self.log.is_replica() {
-            self.awaited = self.next;
+            self.resumed_at = self.next;
         }
     }
 
     /// Goes to another offset. Whether it is in the log shows at the next read.
     pub(crate) fn seek(&mut self, offset: Offset) {
         if offset != self.next {
-            (self.next, self.place, self.reader) = (offset, None, None);
+            (self.next, self.place, self.reader, self.awaited) = (offset, None, None, None);
         }
     }
 
@@ -220,7 +224,7 @@ impl Cursor {
             return receive(remote, &mut self.reader, &mut self.next);
         }
         loop {
-            if self.next < self.log.start() || self.next > self.log.known_end().max(self.awaited) {
+            if self.next < self.log.start() || self.next > self.log.known_end().max(self.resumed_at) {
                 return Err(self.out_of_range());
             }
             // Beyond what is visible, but in the log: a failed sync has hidden what may not be on the disk.
@@ -269,6 +273,33 @@ impl Cursor {
                     self.pass_over(segment.path(), hole.position, to, hole.reason)?;
                     self.place = hole.resume_offset.map(|_| (segment, hole.resume));
                 }
+            }
+        }
+    }
+
+    /// As [`next`](Self::next), for who waits for the partition's news: what is being repaired is not there yet.
+    #[inline]
+    pub(crate) fn next_when_repaired(&mut self, visible: Offset) -> Result<Option<Fetched>> {
+        if self.awaits_repair() {
+            return Ok(None);
+        }
+        let found = self.next(visible);
+        self.awaited = if let Err(Error::Damaged(_)) = found { self.log.report_damage(self.next) } else { None };
+        if self.awaited.is_some() { Ok(None) } else { found }
+    }
+
+    /// Whether that has stopped before damage which is still being repaired.
+    pub(crate) fn awaits_repair(&self) -> bool {
+        self.awaited.is_some_and(|suspect| self.log.spec.workers.suspects.is_awaited(suspect))
+    }
+
+    /// As [`next`](Self::next), but it waits for a repair, as a thread.
+    pub(crate) fn next_by(&mut self, visible: Offset, deadline: Deadline) -> Result<Option<Fetched>> {
+        loop {
+            let found = self.next_when_repaired(visible);
+            let Some(suspect) = self.awaited.take() else { return found };
+            if !self.log.spec.workers.suspects.wait(suspect, deadline) {
+                return self.next(visible);
             }
         }
     }
@@ -327,6 +358,11 @@ impl Cursor {
             reason,
         };
         if !self.passes_over() {
+            if self.log.is_replica() {
+                self.log.report_damage(self.next);
+                // The next read may find another file.
+                self.place = None;
+            }
             return Err(Error::Damaged(Arc::new(damage)));
         }
         self.log.put_aside(path);

@@ -12,6 +12,7 @@ mod atomic;
 mod groups;
 mod operations;
 mod placement;
+mod repair;
 mod rules;
 #[cfg(unix)]
 mod processes;

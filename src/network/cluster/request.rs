@@ -97,6 +97,12 @@ pub(crate) enum Request {
         ids: Vec<i64>,
         epoch: i16,
     },
+    /// As `Fetch`, for a repair: refused where the log begins behind `from`, which would look like a gap of compaction's.
+    Refetch {
+        place: RawPlace,
+        from: Offset,
+        until: Offset,
+    },
 }
 
 impl Request {
