@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use headwater::fs::{Fs, Simulated};
 use headwater::{Broker, Cluster, ClusterStatus, Record, Start, Topic};
@@ -57,6 +57,17 @@ impl Machines {
         let nodes: Vec<_> = (0..count).map(|at| self.open(at)).collect();
         until_spread(&nodes);
         nodes
+    }
+
+    /// Sends to another topic until a machine's log has let go of all that was sent so far.
+    fn until_checkpointed(&self, at: usize, node: &Broker) {
+        let segments = || self.disks[at].list("/data/cluster/log".as_ref()).expect("listed");
+        let other = node.topic("other").partitions(SHARDS).create().expect("made");
+        send(&other, 0..50);
+        let old: Vec<_> =
+            segments().into_iter().filter(|name| name.starts_with('0') && name.ends_with(".log")).collect();
+        send(&other, 50..100);
+        until("checkpoints", || !segments().iter().any(|name| old.contains(name)));
     }
 
     fn files(&self, at: usize, topic: &Topic, partition: u32) -> Vec<String> {
@@ -203,11 +214,7 @@ fn a_lost_partition_comes_back_though_nobody_writes_to_it() {
     let mut nodes = machines.open_all(3);
     let topic = orders(&nodes[0]);
     send(&topic, 0..3);
-    // Until the node's own log has those no more.
-    send(&nodes[0].topic("other").partitions(SHARDS).create().expect("made"), 0..100);
-    until("checkpoints", || {
-        (0..SHARDS).all(|at| machines.disks[2].read(format!("/data/cluster/shard-{at}").as_ref()).is_ok())
-    });
+    machines.until_checkpointed(2, &nodes[0]);
     nodes.pop().expect("the last").close(PATIENCE).expect("closed");
     for file in (0..SHARDS).flat_map(|partition| machines.files(2, &topic, partition)) {
         machines.disks[2].remove(file.as_ref()).expect("removed");
@@ -248,4 +255,18 @@ fn one_that_goes_on_alone_has_its_own_shards_and_the_others_are_empty() {
     send(&topic, 100..101);
     assert!(topic.offsets(remote).expect("told").start > 0);
     assert_eq!((0..SHARDS).filter(|partition| topic.offsets(*partition).expect("told").start == 0).count(), 4);
+}
+
+#[test]
+fn a_node_that_catches_up_slowly_reads_from_the_others_meanwhile() {
+    let machines = Machines::new();
+    let mut nodes = machines.open_all(1);
+    send(&orders(&nodes[0]), 0..50);
+    machines.until_checkpointed(0, &nodes[0]);
+    let since = Instant::now();
+    nodes.push(machines.open_as(1, machines.cluster(1).catch_up_rate(150_000.try_into().expect("not 0"))));
+    until("the topic", || nodes[1].topic("orders").open().is_ok());
+    Reader::new(&nodes[1]).read_to(50);
+    until("it to have all", || status(&nodes[1]).shards.iter().all(|shard| shard.is_local));
+    assert!(since.elapsed() > Duration::from_secs(7), "1.2 MB came in {:?}", since.elapsed());
 }

@@ -1,5 +1,6 @@
 //! The options with which `headwater serve` is a node of a cluster.
 
+use std::num::NonZeroU64;
 #[cfg(feature = "tls")]
 use std::path::PathBuf;
 
@@ -31,6 +32,9 @@ pub(crate) struct Node {
     /// How many nodes of a new cluster have each shard, 3 or 5; with more nodes each has a part [default: 5]
     #[arg(long, value_name = "NODES", requires = "node")]
     replication_factor: Option<u32>,
+    /// The most that this node fetches in a second of the records that it lacks [default: no limit]
+    #[arg(long, value_name = "BYTES", requires = "node")]
+    catch_up_rate: Option<NonZeroU64>,
     /// The last resort, once, where most nodes are lost for ever: this one goes on alone, as another cluster. What the others
     /// had decided and it had not heard of is lost, though it was acked. ID is that of the lost cluster, as `headwater
     /// cluster status` shows it
@@ -65,6 +69,9 @@ impl Node {
         }
         if let Some(replicas) = self.replication_factor {
             cluster = cluster.replication_factor(replicas);
+        }
+        if let Some(rate) = self.catch_up_rate {
+            cluster = cluster.catch_up_rate(rate);
         }
         if let Some(lost) = &self.recover_alone {
             cluster = cluster.recover_alone(lost);

@@ -200,9 +200,10 @@ impl Node {
             let fetched: Option<Result<Vec<Batch>, Fault>> = self.ask(from, Lane::Bulk, &request, TRY).await;
             let batches = fetched.transpose().map_err(|fault| Error::Unsupported { what: fault.to_string() })?;
             let batches = batches.filter(|batches| !batches.is_empty()).ok_or_else(|| self.proposals().late())?;
+            self.throttle(batches.iter().map(|batch| batch.bytes.len()).sum()).await;
             blocking(|| {
                 batches.into_iter().try_for_each(|Batch { base, end, max_timestamp, bytes }| {
-                    let (mut bytes, count) = (bytes.to_vec(), (end - base) as u32);
+                    let (mut bytes, count) = (Vec::from(bytes), (end - base) as u32);
                     let max_timestamp = Timestamp(max_timestamp);
                     partition.copy(base..end, Appending { bytes: &mut bytes, count, max_timestamp })
                 })

@@ -52,6 +52,8 @@ pub(crate) struct Node {
     settings: Cluster,
     peers: Peers,
     routes: Arc<Routes>,
+    /// Held for as long as fetched records are to take, by one shard after the other.
+    throttle: tokio::sync::Mutex<()>,
     proposals: Arc<Proposals>,
     /// Who this node is. Guards only itself.
     identity: Mutex<Option<Identity>>,
@@ -127,6 +129,7 @@ impl Node {
             settings,
             peers,
             routes,
+            throttle: tokio::sync::Mutex::default(),
             proposals,
             identity,
             taken_up,
@@ -476,6 +479,14 @@ impl Node {
         let address = self.address_of(0, id)?;
         let greeting: Greeting = self.ask(&address, Lane::Control, &Request::Hail(self.greeting()), PATIENCE).await?;
         (greeting.node == id).then_some(greeting)
+    }
+
+    /// Waits as long as catching up with so many bytes is to take.
+    pub(crate) async fn throttle(&self, bytes: usize) {
+        if let Some(rate) = self.settings.catch_up_rate {
+            let _turn = self.throttle.lock().await;
+            sleep(Duration::from_secs_f64(bytes as f64 / rate.get() as f64)).await;
+        }
     }
 
     /// How another member's replica of a shard is; `None` if it does not answer.

@@ -1,5 +1,6 @@
 //! How a node takes part in a cluster.
 
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use crate::config::{SEGMENT_BYTES_DEFAULT, TopicConfig};
@@ -28,6 +29,8 @@ pub struct Cluster {
     /// How long somebody waits for a majority at most.
     pub(crate) patience: Duration,
     pub(crate) log_segment_bytes: u64,
+    /// Bytes a second.
+    pub(crate) catch_up_rate: Option<NonZeroU64>,
     /// How long it goes by ACLs and users that may be others by now.
     pub(crate) rules_max_age: Duration,
     /// Between two readings of all that it has.
@@ -49,6 +52,7 @@ impl Cluster {
             expect: 1,
             shards: None,
             replication_factor: 5,
+            catch_up_rate: None,
             patience: Duration::from_secs(30),
             log_segment_bytes: SEGMENT_BYTES_DEFAULT,
             rules_max_age: Duration::from_secs(30),
@@ -119,6 +123,15 @@ impl Cluster {
     #[doc(alias = "metadata.log.segment.bytes")]
     pub fn log_segment_bytes(mut self, bytes: u64) -> Self {
         self.log_segment_bytes = bytes;
+        self
+    }
+
+    /// How many bytes a second this node fetches at most of the records that it lacks, when it has joined, was away for long
+    /// or gets a shard. A limit spares the others' disks and links; below the rate of the producers the node never catches
+    /// up. Default: none.
+    #[doc(alias = "follower.replication.throttled.rate")]
+    pub fn catch_up_rate(mut self, bytes_per_second: NonZeroU64) -> Self {
+        self.catch_up_rate = Some(bytes_per_second);
         self
     }
 
