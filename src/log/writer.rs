@@ -18,6 +18,8 @@ const FLUSH_BYTES: u64 = 32 << 20;
 
 /// So much without a sync that somebody waits for is a stream.
 const STREAM_BYTES: u64 = 1 << 20;
+/// So are batches of this size, synced or not: to write zeros ahead of them takes the disk longer than it saves a sync.
+const STREAM_BATCH_BYTES: u64 = 256 << 10;
 
 /// The writer of one log. Its owner sees to it that there is one.
 #[derive(Debug)]
@@ -157,7 +159,10 @@ impl LogWriter {
     /// Whether appends stream, or somebody waits for the disk between them.
     fn pace(&mut self, bytes: u64) -> Pace {
         let awaited = self.log.flush.syncs_awaited();
-        if awaited != self.syncs_awaited {
+        // No sender waits for the sync of a replica.
+        if bytes >= STREAM_BATCH_BYTES || self.log.is_replica() {
+            self.bytes_since = STREAM_BYTES;
+        } else if awaited != self.syncs_awaited {
             (self.syncs_awaited, self.bytes_since) = (awaited, 0);
         }
         self.bytes_since = self.bytes_since.saturating_add(bytes);

@@ -576,15 +576,22 @@ impl Node {
     async fn learn_committed(&self, shard: ShardId, entry: LogId) {
         let (wal, vote) = (&self.taken_up().wal, Vote::new_committed(entry.leader_id.term, entry.leader_id.node_id));
         let follows = !self.is(vote.leader_id.node_id) && wal.vote(shard) == Some(vote);
-        if follows && wal.extent(shard).last >= Some(entry) {
+        const BEHIND_MAX: u64 = 16;
+        let applied = self.taken_up().ledgers[shard as usize].applied();
+        if follows && wal.extent(shard).last >= Some(entry) && applied.index() + BEHIND_MAX >= entry.index {
             let news = AppendEntriesRequest {
                 vote,
                 prev_log_id: Some(entry),
                 entries: Vec::new(),
                 leader_commit: Some(entry),
             };
+            let learning = async {
+                let _ = self.rafts()[shard as usize].append_entries(news).await;
+                // Senders that were woken before would fall asleep once more.
+                applied.until(entry.index).await;
+            };
             // A replica that waits for its disk holds up no answer.
-            let _ = timeout(PAUSE, self.rafts()[shard as usize].append_entries(news)).await;
+            let _ = timeout(PAUSE, learning).await;
         }
     }
 
