@@ -120,7 +120,7 @@ impl Home {
         Ok(self.replication.get().is_some() || is_members(&*self.fs, &self.dir)?)
     }
 
-    fn topics_dir(&self) -> PathBuf {
+    pub(crate) fn topics_dir(&self) -> PathBuf {
         self.dir.join("topics")
     }
 

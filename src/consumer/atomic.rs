@@ -21,8 +21,8 @@ impl Batch<'_> {
     /// [`AtomicBatchError`] gives the records back. **Do not send them again, but poll on**: what was not committed is lent
     /// again, to this member or another.
     ///
-    /// With [`Error::Evicted`] the consumer is no member any more. Nothing was done then, unless it is the coordinator that
-    /// was lost: there, and with [`Error::Closed`], both may have been. Nothing was done with [`Error::NoGroup`],
+    /// With [`Error::Evicted`] the consumer is no member any more. That may have come after both were done, and so may
+    /// [`Error::Closed`]. Nothing was done with [`Error::NoGroup`],
     /// [`Error::NoCluster`], [`Error::Denied`], [`Error::TopicDeleted`], and [`Error::InvalidRecord`], which is for output
     /// of another broker, or a poll from more than 4,000 partitions.
     ///

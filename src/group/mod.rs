@@ -371,6 +371,11 @@ impl Chore for Caretaker {
     /// A group with members that has not committed in a partition needs it from where it began.
     fn passed(&self) -> BTreeMap<TopicIdPartition, Offset> {
         let mut passed = self.offsets.passed();
+        // The table is ahead of what is decided: the input of an atomic batch must not go before its output is there.
+        let journal = self.offsets.journal();
+        if journal.log().is_replica() && journal.sync_to(journal.end()).is_err() {
+            return BTreeMap::new();
+        }
         let live = self.state.lock().all_live();
         for (name, group) in live {
             for ((topic, partition), begun) in group.begun() {

@@ -191,7 +191,7 @@ impl Cursor {
 
     /// Of a log that only other hosts have: whether a read would find something, or has to be made for anything to come.
     pub(crate) fn has_received(&self) -> bool {
-        self.log.successor.get().is_some() || self.reader.as_ref().is_none_or(Reader::has_news)
+        self.log.is_superseded() || self.reader.as_ref().is_none_or(Reader::has_news)
     }
 
     /// Damage that was passed over since the last call.
@@ -208,10 +208,10 @@ impl Cursor {
     /// where the damage begins, unless the broker was told to pass over it; [`Error::Io`]. Of a log that only other hosts
     /// have, [`Error::Timeout`] if none of them answers.
     pub(crate) fn next(&mut self, visible: Offset) -> Result<Option<Fetched>> {
-        if self.log.successor.get().is_none() {
+        if !self.log.is_superseded() {
             match self.read(visible) {
                 // Its files went meanwhile.
-                Err(_) if self.log.successor.get().is_some() => {}
+                Err(_) if self.log.is_superseded() => {}
                 read => return read,
             }
         }

@@ -359,6 +359,13 @@ impl Log {
         visible: Offset,
     ) -> Result<Option<(Offset, Timestamp)>> {
         for base in self.segments.bases() {
+            // It may lie in a file that is missing before this one.
+            if self.is_replica()
+                && base > self.start()
+                && let Err(error @ Error::Damaged(_)) = Cursor::new(Arc::clone(self), base - 1).next(visible)
+            {
+                return Err(error);
+            }
             let segment = match self.segments.open(self, base) {
                 // It was let go since it was listed.
                 Err(_) if base < self.start() && self.segments.base_of(base).is_none() => continue,

@@ -156,7 +156,10 @@ impl Log {
             if start <= self.start() {
                 return Ok(Freed::default());
             }
-            let Some(first) = self.segments.base_of(start) else { return Ok(Freed::default()) };
+            // A replica's first file may be missing, and is repaired from where the others begin.
+            let Some(first) = self.segments.base_of(start).or(self.is_replica().then_some(start)) else {
+                return Ok(Freed::default());
+            };
             if seeded_bug!("retention_files_before_start") {
                 self.segments.remove_files(self, &self.segments.before(first));
             }

@@ -11,6 +11,8 @@ use crate::log::remote::Remote;
 #[cfg(feature = "network")]
 use crate::log::writer::LogWriter;
 use crate::log::{Log, LogSpec};
+#[cfg(feature = "network")]
+use crate::storage::name::CONTROL;
 use crate::types::Offset;
 
 impl Log {
@@ -22,6 +24,11 @@ impl Log {
             log = successor;
         }
         log
+    }
+
+    /// Whether another log is read in its place.
+    pub(crate) fn is_superseded(&self) -> bool {
+        self.successor.get().is_some()
     }
 
     /// The furthest end that anybody on this host was told. For a moment that may be a remote predecessor's.
@@ -64,15 +71,20 @@ impl Log {
         self.segments.release_spares();
         let LogSpec { fs, dir, .. } = &self.spec;
         let mut names = fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
-        names.sort_unstable();
-        // From the end, so that an interruption leaves a shorter log and no hole.
-        for path in names.iter().rev().map(|name| dir.join(name)) {
+        names.sort_unstable_by_key(|name| name == CONTROL);
+        let sync = || fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e));
+        for name in names {
+            // Last: while it is there, segments that are missing are missed.
+            if name == CONTROL {
+                sync()?;
+            }
+            let path = dir.join(name);
             match fs.remove(&path) {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
                 removed => removed.map_err(|e| Error::io("remove", &path, e))?,
             }
         }
-        fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e))?;
+        sync()?;
         Self::open(LogSpec { is_new: true, ..self.spec.clone() })
     }
 }

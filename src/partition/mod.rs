@@ -28,6 +28,7 @@ use crate::producer_state::snapshot::{Loaded, Snapshots};
 use crate::producer_state::state::{Claim, ProducerStates, Standing, Verdict};
 use crate::replication::{Replica, ReplicaPoint, Replicated, Replication};
 use crate::ring::{self, Combiner, Notify, Waiting};
+use crate::storage::name::{CONTROL, FileName};
 use crate::submission::{Completion, Submission};
 use crate::sync::plain::Mutex;
 use crate::time::{Clock, Deadline};
@@ -298,15 +299,25 @@ fn replay(log: &Arc<Log>, from: Offset, states: &mut ProducerStates, now: Timest
     }
 }
 
-/// Empties the directory of a partition, with copies of what was there.
-fn clear(spec: &LogSpec) -> Result<()> {
-    let LogSpec { fs, dir, quarantine, .. } = spec;
-    for name in fs.list(dir).map_err(|e| Error::io("list", dir, e))? {
-        let path = dir.join(name);
-        quarantine.put_aside(&**fs, &path);
-        fs.remove(&path).map_err(|e| Error::io("remove", &path, e))?;
+/// Opens a replica whose log is too damaged for that: without its last segment, or else empty. The others give back the
+/// rest. All are to have it from `start` on.
+fn open_shortened(spec: LogSpec, start: Offset) -> Result<(Arc<Log>, LogWriter)> {
+    let LogSpec { fs, dir, quarantine, .. } = &spec;
+    let names = fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
+    let base = |name: &str| if let FileName::Segment(base) = FileName::parse(name)? { Some(base) } else { None };
+    let bases = || names.iter().filter_map(|name| base(name));
+    let open = || Log::open(LogSpec { is_new: true, ..spec.clone() });
+    // Without its control file a log begins with the first segment that is there.
+    if bases().min() <= Some(start) {
+        let last = bases().max();
+        quarantine.take_out(&**fs, dir, |name| name == CONTROL || base(name).is_some_and(|base| Some(base) == last))?;
+        match open() {
+            Err(Error::Damaged(_)) => {}
+            opened => return opened,
+        }
     }
-    fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e))
+    quarantine.take_out(&**fs, dir, |_| true)?;
+    open()
 }
 
 /// Sees to it that a batch has an outcome when it leaves the pen, also if appending it panicked.
@@ -361,11 +372,7 @@ impl Partition {
         let is_visitor = replicated.as_ref().is_some_and(|replicated| replicated.by.is_visitor());
         let spec = LogSpec { is_new: spec.is_new || is_visitor, ..spec };
         let (log, writer) = match Log::open(spec.clone()) {
-            // The others have it, and give it back.
-            Err(Error::Damaged(_)) if replicated.is_some() => {
-                clear(&spec)?;
-                Log::open(LogSpec { is_new: true, ..spec })?
-            }
+            Err(Error::Damaged(_)) if let Some(replica) = &replica => open_shortened(spec, replica.point.start)?,
             opened => opened?,
         };
         let (snapshots, loaded) = Snapshots::open(&fs, &dir, owner, log.start(), log.end())?;

@@ -25,7 +25,7 @@ impl Partition {
                     read.remote_twin(Remote::new(Arc::clone(others) as _, Arc::clone(&self.shared.appended)))?,
                 );
             }
-            let was_read = !Arc::ptr_eq(&appender.log, appender.log.current());
+            let was_read = appender.log.is_superseded();
             if !appender.is_closed && (was_read || appender.log.end() > 0) {
                 (appender.log, appender.writer) = appender.log.discard()?;
                 appender.log.summarize(Arc::<Self>::downgrade(self));

@@ -352,6 +352,10 @@ impl Line {
             jobs.state.next_undone()
         };
         let log = self.partition.log();
+        // Figures wait for no other host.
+        if log.remote().is_some() {
+            return Ok(None);
+        }
         log.time_of_next(next.max(log.start()), log.visible_end(Default::default()))
     }
 

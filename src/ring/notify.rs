@@ -262,10 +262,9 @@ pub(crate) fn arm_all<N: Deref<Target = Notify>>(waiting: &mut [Waiting<N>], wak
     for one in &mut *waiting {
         one.place = Some(one.notify.register(one.place, waker));
     }
-    if let Some(one) = waiting.first() {
-        // Pairs with the light halves in `Notify::notify_all`: it is one barrier for the whole process.
-        one.notify.barrier.heavy();
-    }
+    // Pairs with the light halves in `Notify::notify_all`. Not the barrier of one of them: that may be symmetric, and no match
+    // for the lighter half of another.
+    Barrier::new().heavy();
 }
 
 /// As [`Notify::wait`], for news of several kinds.

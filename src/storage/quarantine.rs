@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::error::{Error, Result};
 use crate::fs::Fs;
 use crate::sync::plain::Mutex;
 use crate::types::TopicPartition;
@@ -33,6 +34,19 @@ impl Quarantine {
         if self.copy(fs, path, &name.to_string_lossy()).is_ok() {
             self.copied.lock().insert(name.to_owned());
         }
+    }
+
+    /// Puts some files of a directory aside, and removes them there.
+    ///
+    /// # Errors
+    /// [`Error::Io`].
+    pub(crate) fn take_out(&self, fs: &dyn Fs, dir: &Path, is_meant: impl Fn(&str) -> bool) -> Result<()> {
+        let names = fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
+        for path in names.iter().filter(|name| is_meant(name)).map(|name| dir.join(name)) {
+            self.put_aside(fs, &path);
+            fs.remove(&path).map_err(|e| Error::io("remove", &path, e))?;
+        }
+        fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e))
     }
 
     fn copy(&self, fs: &dyn Fs, path: &Path, name: &str) -> io::Result<()> {

@@ -18,15 +18,19 @@ mod rules;
 mod processes;
 mod visitors;
 
+use std::collections::BTreeSet;
 use std::net::TcpListener;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use headwater::{Broker, Cluster, Record, Start};
 
-/// Addresses that nobody listens on.
+/// Addresses that nobody listens on, and that no other test was given: some are used only much later.
 fn addresses(count: usize) -> Vec<String> {
-    let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").expect("a port")).collect();
-    listeners.iter().map(|listener| listener.local_addr().expect("it is bound").to_string()).collect()
+    static GIVEN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let free = || TcpListener::bind("127.0.0.1:0").and_then(|port| port.local_addr()).expect("a port").to_string();
+    let is_new = |address: &String| GIVEN.lock().expect("nobody panics with it").insert(address.clone());
+    std::iter::repeat_with(free).filter(is_new).take(count).collect()
 }
 
 fn open(name: &str, address: &str, seeds: &[String]) -> Broker {

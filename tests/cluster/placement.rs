@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use headwater::fs::{Fs, Simulated};
-use headwater::{Broker, Cluster, ClusterStatus, Record, Start, Topic};
+use headwater::{Broker, Cluster, ClusterStatus, Record, Start, Topic, Unready};
 
 use crate::{addresses, until};
 
@@ -257,16 +257,58 @@ fn one_that_goes_on_alone_has_its_own_shards_and_the_others_are_empty() {
     assert_eq!((0..SHARDS).filter(|partition| topic.offsets(*partition).expect("told").start == 0).count(), 4);
 }
 
+/// A node with 1.8 MB, and one that has just joined it and takes twelve seconds for them.
+fn one_and_a_slow_one(machines: &Machines) -> [Broker; 2] {
+    let first = machines.open_all(1).remove(0);
+    send(&orders(&first), 0..50);
+    machines.until_checkpointed(0, &first);
+    let second = machines.open_as(1, machines.cluster(1).catch_up_rate(150_000.try_into().expect("not 0")));
+    until("it to be a member", || status(&second).members.len() == 2);
+    [first, second]
+}
+
+/// It was told nothing more of the first shard, and could hand over no other.
 #[test]
-fn a_node_that_catches_up_slowly_reads_from_the_others_meanwhile() {
+fn the_only_voter_leaves_while_its_heir_is_still_catching_up() {
+    let (machines, since) = (Machines::new(), Instant::now());
+    let [first, second] = one_and_a_slow_one(&machines);
+    Reader::new(&second).read_to(50);
+    first.cluster().expect("a cluster").leave(PATIENCE).expect("it left");
+    assert!(since.elapsed() > Duration::from_secs(7), "all came in {:?}", since.elapsed());
+    send(&orders(&second), 50..51);
+    Reader::new(&second).read_to(51);
+}
+
+/// They were acked, and readers were given what had been copied to those offsets.
+#[test]
+fn one_that_goes_on_alone_with_half_a_copy_stores_new_records() {
     let machines = Machines::new();
-    let mut nodes = machines.open_all(1);
-    send(&orders(&nodes[0]), 0..50);
-    machines.until_checkpointed(0, &nodes[0]);
-    let since = Instant::now();
-    nodes.push(machines.open_as(1, machines.cluster(1).catch_up_rate(150_000.try_into().expect("not 0"))));
-    until("the topic", || nodes[1].topic("orders").open().is_ok());
-    Reader::new(&nodes[1]).read_to(50);
-    until("it to have all", || status(&nodes[1]).shards.iter().all(|shard| shard.is_local));
-    assert!(since.elapsed() > Duration::from_secs(7), "1.2 MB came in {:?}", since.elapsed());
+    let nodes = one_and_a_slow_one(&machines);
+    let topics = [orders(&nodes[1]), nodes[1].topic("other").open().expect("there")];
+    let copied = |topic: &Topic| (0..SHARDS).filter(|at| machines.has_records(1, topic, *at)).count();
+    until("a part to be copied", || topics.iter().any(|topic| copied(topic) > 1));
+    let lost = status(&nodes[1]).cluster.expect("it has one");
+    drop((topics, nodes));
+    let left = machines.open_as(1, machines.cluster(1).recover_alone(lost));
+    for topic in ["orders", "other"].map(|name| left.topic(name).open().expect("there")) {
+        for partition in 0..SHARDS {
+            let at = topic.producer().expect("a producer").send(Record::new("new").partition(partition)).expect("sent");
+            assert_eq!(topic.offsets(partition).expect("told").end, at.offset + 1);
+        }
+    }
+}
+
+#[test]
+fn a_node_without_a_vote_notices_that_it_is_alone_and_that_it_was_removed() {
+    let machines = Machines::new();
+    let mut nodes = machines.open_all(5);
+    nodes.pop().expect("the last").close(PATIENCE).expect("closed");
+    nodes[0].cluster().expect("a cluster").remove("n4").expect("decided");
+    until_spread(&nodes);
+    let removed = machines.open(4);
+    until("it to hear of it", || status(&removed).failure.is_some());
+
+    let learner = status(&nodes[0]).shards[0].learners[0];
+    nodes.retain(|node| status(node).node == Some(learner));
+    until("it to say so", || nodes[0].unready().expect("told") == [Unready::NoMajority]);
 }

@@ -163,6 +163,29 @@ fn files_that_went_missing_while_the_node_was_closed_come_back() {
 }
 
 #[test]
+fn a_missing_first_file_comes_back_though_the_log_has_come_to_begin_within_it() {
+    let mut three = Three::new(CleanupPolicy::Delete);
+    three.close(2);
+    three.disks[2].remove(&three.find(2, &value(5)).0).expect("there");
+    three.open(2, |cluster| cluster);
+    assert_eq!(three.orders(2).delete_records_before(0, 3).expect("decided"), 3);
+    let by_time = three.orders(2).consumer(Start::Timestamp(Timestamp(0))).build().map(drop);
+    assert!(matches!(by_time, Err(Error::Damaged(_))), "{by_time:?}");
+    assert_eq!(read(&mut three.reader(2), RECORDS), Vec::from_iter(3..RECORDS));
+}
+
+#[test]
+fn a_log_that_cannot_be_opened_keeps_its_good_segments() {
+    let mut three = Three::new(CleanupPolicy::Delete);
+    (0..3).for_each(|at| three.close(at));
+    three.disks[2].corrupt(three.find(2, &value(RECORDS - 1)).0, |bytes| bytes[20] ^= 1).expect("there");
+    three.open(2, |cluster| cluster);
+    assert_eq!(three.orders(2).offsets(0).expect("there"), 0..60);
+    three.open(1, |cluster| cluster);
+    assert_eq!(read(&mut three.reader(2), RECORDS), Vec::from_iter(0..RECORDS));
+}
+
+#[test]
 fn one_good_copy_of_each_batch_is_enough() {
     for policy in [CleanupPolicy::Delete, CleanupPolicy::Compact] {
         let three = Three::new(policy);

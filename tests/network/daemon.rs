@@ -110,9 +110,8 @@ fn a_daemon_keeps_to_its_disk_budget_and_tells_when_nothing_more_may_go() {
 #[cfg(unix)]
 struct Three {
     dir: tempfile::TempDir,
-    /// Where the nodes reach each other, and where clients reach them.
+    /// Where the nodes reach each other.
     peers: [String; 3],
-    ports: [String; 3],
     /// Each with where clients reach it.
     daemons: Vec<(String, Daemon)>,
 }
@@ -122,9 +121,9 @@ impl Three {
     const NAMES: [&str; 3] = ["a", "b", "c"];
 
     fn start() -> Self {
-        let listeners = [(); 6].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
-        let [a, b, c, d, e, f] = listeners.map(|listener| listener.local_addr().expect("it is bound").to_string());
-        let mut three = Self { dir: directory(), peers: [a, b, c], ports: [d, e, f], daemons: Vec::new() };
+        let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
+        let peers = listeners.map(|listener| listener.local_addr().expect("it is bound").to_string());
+        let mut three = Self { dir: directory(), peers, daemons: Vec::new() };
         three.daemons = (0..3).map(|at| three.serve(at, &[])).collect();
         until("all are up", || three.states(0) == ["up"; 3]);
         // A node knows its own number before the others have its name.
@@ -135,7 +134,7 @@ impl Three {
     fn serve(&self, at: usize, more: &[&str]) -> (String, Daemon) {
         let (data, seeds) = (self.dir.path().join(Self::NAMES[at]), self.peers.join(","));
         let mut arguments =
-            vec!["serve", "--dir", data.to_str().expect("a path of plain letters"), "--listen", &self.ports[at]];
+            vec!["serve", "--dir", data.to_str().expect("a path of plain letters"), "--listen", "127.0.0.1:0"];
         arguments.extend(["--node", Self::NAMES[at], "--cluster", &self.peers[at], "--seeds", &seeds]);
         arguments.push("--cluster-insecure");
         let mut daemon = Daemon::start(&[&arguments, more].concat());

@@ -10,7 +10,7 @@ use crate::group::errand::Refused;
 use crate::log::Cursor;
 use crate::log::writer::Appending;
 use crate::network::cluster::identity::Identity;
-use crate::network::cluster::node::{Node, is_in_touch};
+use crate::network::cluster::node::Node;
 use crate::network::cluster::request::{
     Batch, Charter, Fault, Greeting, Outline, Replica, Request, TRY, decode, encode,
 };
@@ -85,6 +85,7 @@ impl Node {
     async fn follow(&self, replica: Replica, request: AppendEntriesRequest<Types>) -> Option<Vec<u8>> {
         let last = request.entries.last().map(|last| last.log_id).or(request.prev_log_id);
         let response = self.replica(replica)?.append_entries(request).await;
+        self.note_led(replica.shard);
         if let Some(last) = last.filter(|_| !seeded_bug!("cluster_log_not_synced")) {
             self.taken_up().wal.until_synced(replica.shard, last.index).await.ok()?;
         }
@@ -92,8 +93,9 @@ impl Node {
     }
 
     fn describe(&self, replica: Replica) -> Option<Outline> {
+        self.replica(replica)?;
         // One that is cut off believes that it leads.
-        let is_in_touch = is_in_touch(&self.replica(replica)?.metrics().borrow());
+        let is_in_touch = self.is_in_touch(replica.shard);
         let (outline, partitions) = (self.own_outline(replica.shard), self.partitions_of(replica.shard));
         let offsets =
             partitions.iter().map(|partition| partition.log()).map(|log| (raw(log.place()), log.start()..log.end()));
@@ -148,6 +150,10 @@ impl Node {
                     max_timestamp: fetched.batch()?.header().max_timestamp.0,
                     bytes: fetched.bytes().to_vec().into(),
                 });
+            }
+            // It was discarded meanwhile: what was not found is no gap.
+            if log.is_superseded() {
+                return Err(Error::Closed { what: "the replica" });
             }
             // That nothing is left up to there is an answer, too.
             if batches.is_empty() && until <= end {
@@ -223,5 +229,34 @@ impl Supplier for Node {
             }
             false
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::Broker;
+    use crate::fs::Simulated;
+    use crate::fs::simulated::{Fault as DiskFault, FaultKind, OpKind};
+    use crate::network::cluster::settings::Cluster;
+    use crate::record::Record;
+
+    /// Who had asked took that for a gap of compaction's, and counted as complete without the records.
+    #[test]
+    fn a_replica_that_is_being_discarded_does_not_say_that_nothing_is_left() {
+        let disk = Simulated::memory();
+        let broker = Broker::builder().fs(disk.clone()).data_dir("/data").min_free_bytes(0);
+        let broker = broker.cluster(Cluster::new("a", "127.0.0.1:0").insecure()).open().expect("a node");
+        let orders = broker.topic("orders").create().expect("made");
+        orders.producer().expect("a producer").send(Record::new("paid")).expect("sent");
+        // Until the node writes no files of its own any more.
+        let is_settled = || disk.read_file("/data/cluster/shard-0").is_ok();
+        while !is_settled() {
+            std::thread::yield_now();
+        }
+        disk.fail(DiskFault::once(FaultKind::Eio).only(OpKind::Remove));
+        orders.partition(0).expect("there").discard().expect_err("it stops halfway");
+        let fetched = broker.cluster().expect("a cluster").node().expect("a member").fetch((orders.id().0, 0), 0, 1);
+        assert!(fetched.is_err(), "{fetched:?}");
     }
 }

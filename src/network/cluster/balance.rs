@@ -46,7 +46,7 @@ fn next_decision(node: &Node) -> Option<Item> {
     if placement != before {
         return Some(Item::Place(placement));
     }
-    let is_out = |id: &NodeId| node.outlines().all(|outline| outline.is_settled && !outline.has(*id));
+    let is_out = |id: &NodeId| node.outlines().all(|outline| outline.has_let_go(*id));
     let mut leaving = node.members().into_iter().filter(|(_, member)| member.is_leaving).map(|(id, _)| id);
     leaving.find(is_out).map(|node| Item::Forget { node })
 }
@@ -64,7 +64,11 @@ fn next_change(node: &Node, shard: ShardId) -> Option<ChangeMembers<NodeId, Basi
     if !new.is_empty() {
         return Some(ChangeMembers::AddNodes(new));
     }
-    let gone: BTreeSet<NodeId> = now.learners.iter().copied().filter(|id| !holders.contains_key(id)).collect();
+    // No other shard goes on where the first one does not.
+    let may_go = |id: &NodeId| {
+        !holders.contains_key(id) && (shard != 0 || node.outlines().skip(1).all(|other| other.has_let_go(*id)))
+    };
+    let gone: BTreeSet<NodeId> = now.learners.iter().copied().filter(may_go).collect();
     if !gone.is_empty() {
         return Some(ChangeMembers::RemoveNodes(gone));
     }

@@ -17,7 +17,7 @@ use crate::network::cluster::proposals::Locality;
 use crate::network::cluster::request::Outline;
 use crate::network::future::first;
 use crate::network::raft::command::place;
-use crate::network::raft::placement::shard_of;
+use crate::network::raft::placement::places_in;
 use crate::network::raft::runtime::blocking;
 use crate::network::raft::{NodeId, ShardId};
 use crate::partition::Partition;
@@ -66,7 +66,8 @@ impl Custody {
         let ledger = &self.node.taken_up().ledgers[self.shard as usize];
         let mut is_discarded = false;
         loop {
-            if self.is_wanted() || !self.is_remote() {
+            // After a start the placement is an old one: the leader knows better.
+            if !self.is_remote() || self.is_wanted() && self.is_taken_in() {
                 ledger.complete_all().await?;
             }
             if self.is_wanted() {
@@ -83,11 +84,11 @@ impl Custody {
 
     /// Has the replica here serve, if it has caught up (K-1).
     async fn take_up(&self) -> Result<()> {
-        let Self { node, id, shard } = self;
+        let Self { node, shard, .. } = self;
         let (heard, line) = (node.outline(*shard), node.proposals().line(*shard));
         let ledger = &node.taken_up().ledgers[*shard as usize];
         let catching_up = timeout(ROUND, ledger.applied().until(heard.applied_index().max(line.told())));
-        if !(heard.is_leaders() && heard.has(*id) && catching_up.await.is_ok()) {
+        if !(self.is_taken_in() && catching_up.await.is_ok()) {
             return Ok(());
         }
         node.note(|identity| _ = identity.remote.remove(shard)).await?; // K-3
@@ -99,11 +100,16 @@ impl Custody {
         Ok(())
     }
 
+    fn is_taken_in(&self) -> bool {
+        let heard = self.node.outline(self.shard);
+        heard.is_leaders() && heard.has(self.id)
+    }
+
     /// K-2. A node that leaves the cluster keeps its directory as it is.
     fn is_taken_out(&self) -> bool {
         let (heard, last) = (self.node.outline(self.shard), self.node.taken_up().wal.extent(self.shard).last);
         let stays = self.node.members().get(&self.id).is_some_and(|member| !member.is_leaving);
-        stays && heard.is_leaders() && heard.is_settled && !heard.has(self.id) && heard.applied >= last
+        stays && heard.is_leaders() && heard.has_let_go(self.id) && heard.applied >= last
     }
 
     /// Discards the records. Whether that could be done now.
@@ -116,6 +122,8 @@ impl Custody {
         let ledger = &node.taken_up().ledgers[*shard as usize];
         let is_done = ledger.space().until_there(|| ledger.discard(&node.partitions_of(*shard))).await?;
         blocking(|| node.registry().home().housekeeper.measure());
+        // Nobody would tell it again how much of its log is committed.
+        let _ = node.rafts()[*shard as usize].trigger().snapshot().await;
         Ok(is_done)
     }
 
@@ -163,12 +171,7 @@ impl Custody {
 impl Node {
     /// The partitions of a shard, opened if need be. One that cannot be opened says so to whoever uses it.
     pub(crate) fn partitions_of(&self, shard: ShardId) -> Vec<Arc<Partition>> {
-        let mut partitions = Vec::new();
-        for (name, entry) in self.registry().home().meta.topics() {
-            let places = (0..entry.config.partitions).map(|partition| (entry.id, partition));
-            let places = places.filter(|at| shard_of(name.as_str(), *at, self.rafts().len()) == shard);
-            partitions.extend(places.filter_map(|at| self.registry().partition(at).ok()));
-        }
-        partitions
+        let places = places_in(&self.registry().home().meta, shard, self.rafts().len());
+        places.filter_map(|(_, at)| self.registry().partition(at).ok()).collect()
     }
 }

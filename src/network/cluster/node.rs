@@ -57,6 +57,8 @@ pub(crate) struct Node {
     proposals: Arc<Proposals>,
     /// Who this node is. Guards only itself.
     identity: Mutex<Option<Identity>>,
+    /// Held while a change of that is written: heartbeats ask who it is, and wait for no disk.
+    noting: Mutex<()>,
     taken_up: OnceLock<TakenUp>,
     rafts: OnceLock<Box<[Raft]>>,
     /// Where Kafka's clients reach it, once they do. Guards only itself.
@@ -87,6 +89,8 @@ pub(crate) struct TakenUp {
     pub(crate) gates: Box<[RwLock<()>]>,
     /// By shard: what others last said of it, while the replica here may not be told. Guards only itself.
     heard: Box<[Mutex<Option<Outline>>]>,
+    /// By shard: when a leader last spoke to the replica here. Guards only itself.
+    led_at: Box<[Mutex<Option<Instant>>]>,
 }
 
 impl fmt::Debug for Node {
@@ -129,6 +133,7 @@ impl Node {
             settings,
             peers,
             routes,
+            noting: Mutex::default(),
             throttle: tokio::sync::Mutex::default(),
             proposals,
             identity,
@@ -178,10 +183,11 @@ impl Node {
             let locality = |shard| if identity.remote.contains(&shard) { Locality::Remote } else { Locality::Local };
             self.proposals
                 .open((0..).zip(&ledgers).map(|(shard, ledger)| (Arc::clone(ledger.places()), locality(shard))));
+            let led_at = ledgers.iter().map(|_| Mutex::default()).collect();
             let heard = ledgers.iter().map(|_| Mutex::default()).collect();
             self.peers.set_hello(Hello { cluster: identity.cluster, node: identity.node });
             let gates = ledgers.iter().map(|_| RwLock::default()).collect();
-            let is_first = self.taken_up.set(TakenUp { wal, ledgers: ledgers.into(), gates, heard }).is_ok();
+            let is_first = self.taken_up.set(TakenUp { wal, ledgers: ledgers.into(), gates, heard, led_at }).is_ok();
             assert!(is_first, "a node was taken up twice");
             *self.identity.lock() = Some(identity);
             Ok(())
@@ -390,11 +396,14 @@ impl Node {
     /// Notes something else about who it is, durably. For space it waits.
     pub(crate) async fn note(&self, change: impl Fn(&mut Identity)) -> Result<()> {
         let note = || {
-            let mut accepted = self.identity.lock();
-            let mut identity = accepted.clone().expect("it was taken up");
+            let _noting = self.noting.lock();
+            let before = self.accepted().expect("it was taken up");
+            let mut identity = before.clone();
             change(&mut identity);
-            identity.write(self.registry.home())?;
-            *accepted = Some(identity);
+            if identity != before {
+                identity.write(self.registry.home())?;
+                *self.identity.lock() = Some(identity);
+            }
             Ok(())
         };
         self.taken_up().wal.space().until_there(note).await
@@ -663,16 +672,27 @@ impl Node {
         self.shifts.until(|| ready(&metrics.borrow())).await
     }
 
+    /// A leader has just spoken to the replica here.
+    pub(crate) fn note_led(&self, shard: ShardId) {
+        *self.taken_up().led_at[shard as usize].lock() = Some(Instant::now());
+    }
+
+    /// Whether this node hears of what a shard decides: the leader has spoken lately, or if that is itself, most others
+    /// have. To the engine a replica without a vote has its last leader for ever.
+    pub(crate) fn is_in_touch(&self, shard: ShardId) -> bool {
+        let Some(raft) = self.rafts().get(shard as usize) else { return false };
+        let RaftMetrics { state, current_leader, millis_since_quorum_ack, .. } = *raft.metrics().borrow();
+        let silence = match state {
+            ServerState::Leader => Some(Duration::from_millis(millis_since_quorum_ack.unwrap_or(0))),
+            _ => self.taken_up().led_at[shard as usize].lock().map(|at| at.elapsed()),
+        };
+        current_leader.is_some() && silence.is_some_and(|silence| silence < TRY)
+    }
+
     /// Whether this node leads a shard, as far as it knows.
     pub(crate) fn leads(&self, shard: ShardId) -> bool {
         self.rafts().get(shard as usize).is_some_and(|raft| raft.metrics().borrow().state == ServerState::Leader)
     }
-}
-
-/// Whether a node hears of what a shard decides: it knows who leads, and if that is itself, others have lately said so.
-pub(crate) fn is_in_touch(metrics: &RaftMetrics<NodeId, BasicNode>) -> bool {
-    metrics.current_leader.is_some()
-        && metrics.millis_since_quorum_ack.is_none_or(|ago| Duration::from_millis(ago) < TRY)
 }
 
 /// With what the founders' logs begin (N-4): they decide.

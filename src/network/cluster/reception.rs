@@ -13,7 +13,7 @@ use crate::config::{Start, Visibility};
 use crate::error::{Error, Result};
 use crate::log::remote::Told;
 use crate::log::{Cursor, Log};
-use crate::network::cluster::node::{Node, is_in_touch};
+use crate::network::cluster::node::Node;
 use crate::network::cluster::request::{Fault, Proposed, TRY, encode};
 use crate::network::cluster::status::ClusterStatus;
 use crate::network::cluster::visit::{ITEMS_MAX, Portion, Seen, View, Visit};
@@ -173,7 +173,7 @@ impl Node {
         let may_say_so = match from.cmp(&log.end()) {
             Ordering::Less => true,
             // Nothing comes to one that is cut off.
-            Ordering::Equal => self.is_in_touch(&partition),
+            Ordering::Equal => partition.replicated().is_some_and(|replicated| self.is_in_touch(replicated.shard)),
             Ordering::Greater => self.is_current(&partition).await,
         };
         if !may_say_so {
@@ -203,11 +203,6 @@ impl Node {
     /// Who decides on a partition.
     fn raft_of(&self, partition: &Partition) -> Option<&Raft> {
         self.rafts().get(partition.replicated()?.shard as usize)
-    }
-
-    /// Whether this node hears of what is decided on a partition.
-    fn is_in_touch(&self, partition: &Partition) -> bool {
-        self.raft_of(partition).is_some_and(|raft| is_in_touch(&raft.metrics().borrow()))
     }
 
     /// Whether this node has everything of a partition that was ever acked: it leads, and most others say so, too.

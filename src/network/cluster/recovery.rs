@@ -20,10 +20,14 @@ use crate::network::cluster::identity::Identity;
 use crate::network::cluster::settings::Cluster;
 use crate::network::raft::checkpoint::Checkpoint;
 use crate::network::raft::command::{Command, Item, Origin};
+use crate::network::raft::placement::places_in;
 use crate::network::raft::store::REQUEST_BYTES;
 use crate::network::raft::wal::{Extent, Wal};
 use crate::network::raft::{Entry, LogId, ShardId, Vote};
+use crate::storage::name::partition_dir;
+use crate::storage::quarantine::Quarantine;
 use crate::topic::Home;
+use crate::types::TopicPartition;
 
 /// More elections than there are while a node is away.
 const TERMS_UNHEARD: u64 = 1_000_000;
@@ -56,9 +60,7 @@ pub(crate) fn stand_alone(home: &Home, wal: &Wal, identity: &Identity, settings:
     let node = identity.node;
     for shard in 0..identity.shards {
         if identity.remote.contains(&shard) {
-            let mut checkpoint = Checkpoint::read(home, shard)?;
-            checkpoint.partitions.iter_mut().for_each(|point| point.start = point.end);
-            checkpoint.write(home, shard)?;
+            write_off(home, shard, identity.shards)?;
         }
         let last = last_of(home, wal, shard)?;
         let term = last.map(|last| last.leader_id.term).max(wal.vote(shard).map(|vote| vote.leader_id.term));
@@ -82,6 +84,18 @@ pub(crate) fn stand_alone(home: &Home, wal: &Wal, identity: &Identity, settings:
         wal.append(shard, indexes.zip(payloads).map(entry))?;
     }
     Ok(())
+}
+
+/// Has a shard's partitions go on empty. What was copied so far is put aside: no entry here speaks of it, and new
+/// records would be taken for those.
+fn write_off(home: &Home, shard: ShardId, shards: ShardId) -> Result<()> {
+    for (name, (topic, partition)) in places_in(&home.meta, shard, shards as usize) {
+        let quarantine = Quarantine::new(home.dir.join("quarantine"), TopicPartition { topic: name, partition });
+        quarantine.take_out(&*home.fs, &partition_dir(&home.topics_dir(), topic, partition), |_| true)?;
+    }
+    let mut checkpoint = Checkpoint::read(home, shard)?;
+    checkpoint.partitions.iter_mut().for_each(|point| point.start = point.end);
+    checkpoint.write(home, shard)
 }
 
 /// The last entry of the first shard that another one counts on.

@@ -104,9 +104,14 @@ async fn try_to_repair(node: &Node, Suspect { place, base }: Suspect, case: &mut
     let extent = if is_unmixed { Extent::AllSealed } else { Extent::Segment };
     let Some(mut repair) = blocking(|| Repair::begin(&log, first, extent))? else { return Ok(false) };
     let is_written = if is_unmixed {
-        let donor = &donors.addresses[case.tries_unmixed as usize % donors.addresses.len()];
-        case.tries_unmixed += 1;
-        donors.give_all(donor, &mut repair).await?
+        // Each try begins with another one, of those that can help.
+        for _ in 0..case.tries_unmixed {
+            donors.addresses.rotate_left(1);
+            donors.find(first).await;
+        }
+        let is_given = donors.give_all(&donors.addresses[0], &mut repair).await?;
+        case.tries_unmixed += u32::from(!is_given);
+        is_given
     } else {
         donors.fill_holes(&mut repair).await?
     };

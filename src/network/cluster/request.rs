@@ -144,6 +144,11 @@ impl Outline {
         self.voters.contains(&node) || self.learners.contains(&node)
     }
 
+    /// Whether it is decided that a node has none.
+    pub(crate) fn has_let_go(&self, node: NodeId) -> bool {
+        self.is_settled && !self.has(node)
+    }
+
     /// Whether it is the leader who says so.
     pub(crate) fn is_leaders(&self) -> bool {
         self.leader == Some(self.node)

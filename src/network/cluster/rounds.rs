@@ -15,7 +15,7 @@ use crate::network::cluster::compliance;
 use crate::network::cluster::custody::Custody;
 use crate::network::cluster::founding;
 use crate::network::cluster::identity::Identity;
-use crate::network::cluster::node::{Node, is_in_touch};
+use crate::network::cluster::node::Node;
 use crate::network::cluster::proposals::{Asked, tell_all};
 use crate::network::cluster::transactions;
 use crate::network::future::first;
@@ -77,7 +77,7 @@ pub(crate) async fn run(node: &Arc<Node>) -> Result<Infallible> {
 /// # Errors
 /// [`Error::NotAMember`], once this node has left; what one of its replicas could not do (M-3): the others count on it.
 async fn go_round(node: &Node) -> Result<Infallible> {
-    let (mut terms, mut calm) = (Vec::new(), 0);
+    let (mut terms, mut calm, mut lonely) = (Vec::new(), 0, 0);
     loop {
         if let Some(ended) = node.failure().or_else(|| node.ended()) {
             return Err(ended);
@@ -85,14 +85,17 @@ async fn go_round(node: &Node) -> Result<Infallible> {
         blocking(|| node.groups().heed_term());
         blocking(|| node.seats().look_after());
         node.note_routes();
+        for (shard, _) in (0..).zip(node.rafts()) {
+            node.proposals().line(shard).set_majority(node.is_in_touch(shard));
+        }
         keep_log_short(node).await;
         let now: Vec<u64> = node.rafts().iter().map(|raft| raft.metrics().borrow().current_term).collect();
         calm = if now == terms { calm + 1 } else { 0 };
         terms = now;
         balance::move_leader(node, calm >= CALM).await;
         // Who is let go of does not hear it: the others tell it nothing any more.
-        let is_alone = || calm >= CALM && node.rafts()[0].metrics().borrow().current_leader.is_none();
-        if (node.is_leaving() || is_alone()) && node.has_left().await {
+        lonely = if node.is_in_touch(0) { 0 } else { lonely + 1 };
+        if (node.is_leaving() || lonely >= CALM) && node.has_left().await {
             return Err(Error::NotAMember);
         }
         sleep(ROUND).await;
@@ -104,11 +107,10 @@ async fn go_round(node: &Node) -> Result<Infallible> {
 async fn heed(node: Arc<Node>, shard: ShardId) {
     let mut metrics = node.rafts()[shard as usize].metrics();
     loop {
-        let (term, has_majority) = {
+        let term = {
             let now = metrics.borrow_and_update();
-            ((now.state == ServerState::Leader).then_some(now.current_term), is_in_touch(&now))
+            (now.state == ServerState::Leader).then_some(now.current_term)
         };
-        node.proposals().line(shard).set_majority(has_majority);
         // First: groups may wait for the disk.
         node.note_shift();
         if node.proposals().line(shard).set_term(term) && shard == 0 {

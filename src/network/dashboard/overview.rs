@@ -135,7 +135,7 @@ impl From<ClusterStatus> for Cluster {
             leads: leads.get(&id).copied().unwrap_or(0),
         };
         let here = status.node.unwrap_or(0);
-        let shard = |ShardStatus { leader, term, voters, learners, last, applied, reached }: ShardStatus| {
+        let shard = |ShardStatus { leader, term, voters, learners, last, applied, reached, .. }: ShardStatus| {
             let others = reached.into_iter().filter(|(node, _)| *node != here);
             let behind = others.chain([(here, applied)]).map(|(node, has)| (node, last.saturating_sub(has))).collect();
             Shard { leader, term, voters, learners, behind }

@@ -220,6 +220,11 @@ impl Item {
         }
     }
 
+    /// Whether it is no more than a short copy into the page cache.
+    pub(crate) fn is_quick(&self) -> bool {
+        matches!(self, Self::Append { batch, .. } if batch.len() <= 64 << 10)
+    }
+
     /// The partitions that must be here with all that was done to them before.
     pub(crate) fn needs(&self) -> Vec<Place> {
         match self {

@@ -232,7 +232,7 @@ impl Ledger {
         let mut results = Vec::with_capacity(items.len());
         while results.len() < items.len() {
             let rest = &items[results.len()..];
-            results.append(&mut match rest.iter().all(|item| matches!(item, Item::Append { .. })) {
+            results.append(&mut match rest.iter().all(Item::is_quick) {
                 true => self.space.until_there_in_line(|| self.act_on(rest)).await?,
                 false => self.space.until_there(|| self.act_on(rest)).await?,
             });
@@ -268,6 +268,9 @@ impl Ledger {
                 }
             }
             let take_up = || {
+                // Not under the lock, for which tasks wait.
+                log.sync_here(end)?;
+                partition.expect_appends();
                 let mut state = self.state.lock();
                 Ok(state.open.contains_key(&at) || self.take_up(&mut state, at, &partition)?)
             };

@@ -5,8 +5,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::meta::Meta;
 use crate::network::raft::{NodeId, ShardId};
 use crate::replication::Place;
+use crate::types::TopicName;
 
 /// Where the shards are to be.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -74,6 +76,14 @@ pub(crate) fn shard_of(topic: &str, (id, partition): Place, shards: usize) -> Sh
     }
     // The id is drawn, so its lowest bits are as good as any hash; a topic's partitions go to one after the other.
     ((id.0 as u64).wrapping_add(u64::from(partition)) % shards.max(1) as u64) as ShardId
+}
+
+/// The partitions that one of so many shards decides on, with the names of their topics.
+pub(crate) fn places_in(meta: &Meta, shard: ShardId, shards: usize) -> impl Iterator<Item = (TopicName, Place)> {
+    let all = meta.topics().into_iter().flat_map(|(name, entry)| {
+        (0..entry.config.partitions).map(move |partition| (name.clone(), (entry.id, partition)))
+    });
+    all.filter(move |(name, place)| shard_of(name.as_str(), *place, shards) == shard)
 }
 
 #[cfg(test)]

@@ -196,7 +196,8 @@ impl Host {
                     self.world.note(Event::Acked(value, (partition, offset)));
                 }
             }
-            sleep(Duration::from_millis(20 + random.below(300))).await;
+            // Some clusters are busy; in others a shard is often idle when something happens.
+            sleep(Duration::from_millis(20 + random.below(300 << (self.world.seed % 3)))).await;
         }
         Ok(())
     }
