@@ -234,7 +234,6 @@ impl Supplier for Node {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use crate::broker::Broker;
     use crate::fs::Simulated;
     use crate::fs::simulated::{Fault as DiskFault, FaultKind, OpKind};
