@@ -180,12 +180,12 @@ impl Node {
     ) -> Result<SnapshotResponse<NodeId>> {
         let not_ready = || Error::Closed { what: "the shard" };
         let (raft, shard) = (self.replica(replica).ok_or_else(not_ready)?, replica.shard);
-        let ledgers = &self.taken_up().ledgers;
-        blocking(|| ledgers[shard as usize].list_ahead(&checkpoint))?;
+        let ledger = &self.shard(shard).ledger;
+        blocking(|| ledger.list_ahead(&checkpoint))?;
         if shard != 0 {
-            ledgers[0].applied().until(checkpoint.after).await;
+            self.shard(0).ledger.applied().until(checkpoint.after).await;
         }
-        let _writing = ledgers[shard as usize].writing().await;
+        let _writing = ledger.writing().await;
         for point in &checkpoint.partitions {
             let at = place(point.place);
             match blocking(|| self.registry().partition(at)) {

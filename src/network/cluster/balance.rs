@@ -97,7 +97,7 @@ async fn is_safe(node: &Node, shard: ShardId, change: &ChangeMembers<NodeId, Bas
 pub(crate) async fn move_leader(node: &Node, is_calm: bool) {
     let is_fit = node.is_fit();
     for shard in led(node) {
-        let wanted = node.taken_up().ledgers[0].voters_for(shard);
+        let wanted = node.shard(0).ledger.voters_for(shard);
         let heirs = match wanted.iter().position(|id| node.is(*id)) {
             _ if !is_fit || !node.is_complete(shard) => heirs(node, shard),
             None => wanted,
@@ -139,7 +139,7 @@ async fn hand_over(node: &Node, shard: ShardId, heirs: &[NodeId]) -> bool {
 }
 
 fn led(node: &Node) -> Vec<ShardId> {
-    (0..node.rafts().len() as ShardId).filter(|shard| node.leads(*shard)).collect()
+    node.shard_ids().filter(|shard| node.leads(*shard)).collect()
 }
 
 fn staying(node: &Node) -> BTreeMap<NodeId, Member> {

@@ -184,7 +184,7 @@ impl Courier for Node {
             return timeout(patience, Arc::clone(self).answer(false, encode(request))).await.ok();
         }
         let address = self.address_of(0, coordinator)?;
-        self.call(&address, Lane::News, request, patience).await
+        self.routes().call(&address, Lane::News, request, patience).await.ok()
     }
 
     fn draw_seat(&self) -> u64 {

@@ -13,7 +13,7 @@ const ROUND: Duration = Duration::from_secs(1);
 
 /// Has whatever is decided hold here.
 pub(crate) async fn hear(node: Arc<Node>) {
-    let applied = node.taken_up().ledgers[0].applied();
+    let applied = node.shard(0).ledger.applied();
     loop {
         let heard = applied.index();
         // What cannot be read is tried again with the next; until then the node is in doubt, after a while.

@@ -51,19 +51,19 @@ impl Custody {
 
     /// Not while partitions are being made: they would neither hear of it, nor be found afterwards.
     fn set_locality(&self, locality: Locality) {
-        let (first, line) = (&self.node.taken_up().ledgers[0], self.node.proposals().line(self.shard));
+        let (first, line) = (&self.node.shard(0).ledger, self.node.proposals().line(self.shard));
         blocking(|| first.between_entries(|| line.set_locality(locality)));
     }
 
     /// Whether the placement has the shard here. Every member has the first one; and until there is a placement all stays
     /// as it is.
     fn is_wanted(&self) -> bool {
-        let voters = self.node.taken_up().ledgers[0].voters_for(self.shard);
+        let voters = self.node.shard(0).ledger.voters_for(self.shard);
         self.shard == 0 || voters.is_empty() || voters.contains(&self.id)
     }
 
     async fn keep(&self) -> Result<Infallible> {
-        let ledger = &self.node.taken_up().ledgers[self.shard as usize];
+        let ledger = &self.node.shard(self.shard).ledger;
         let mut is_discarded = false;
         loop {
             // After a start the placement is an old one: the leader knows better.
@@ -86,7 +86,7 @@ impl Custody {
     async fn take_up(&self) -> Result<()> {
         let Self { node, shard, .. } = self;
         let (heard, line) = (node.outline(*shard), node.proposals().line(*shard));
-        let ledger = &node.taken_up().ledgers[*shard as usize];
+        let ledger = &node.shard(*shard).ledger;
         let catching_up = timeout(ROUND, ledger.applied().until(heard.applied_index().max(line.told())));
         if !(self.is_taken_in() && catching_up.await.is_ok()) {
             return Ok(());
@@ -119,7 +119,7 @@ impl Custody {
         self.set_locality(Locality::Remote);
         // It may not have heard that it has no vote any more.
         node.rafts()[*shard as usize].runtime_config().elect(false);
-        let ledger = &node.taken_up().ledgers[*shard as usize];
+        let ledger = &node.shard(*shard).ledger;
         let is_done = ledger.space().until_there(|| ledger.discard(&node.partitions_of(*shard))).await?;
         blocking(|| node.registry().home().housekeeper.measure());
         // Nobody would tell it again how much of its log is committed.

@@ -89,7 +89,7 @@ async fn join(node: &Node, seed: &str, attempt: u64) -> Option<Result<Charter, F
 pub(crate) async fn found(node: &Node, identity: &Identity) -> Result<()> {
     let founders = &identity.founders;
     let mut most_since = None;
-    while node.taken_up().ledgers[0].members().last_id == 0 {
+    while node.shard(0).ledger.members().last_id == 0 {
         let placed = place(node, identity).await;
         let is_late = placed > founders.len() / 2 && most_since.get_or_insert_with(Instant::now).elapsed() > BEGIN_MAX;
         for (shard, raft) in (0..).zip(node.rafts()) {

@@ -45,7 +45,7 @@ impl Node {
             self.hail(heir).await.filter(|greeting| greeting.is_fit)?;
             self.is_ready(shard, heir).await.then_some(())?;
             let address = self.address_of(shard, heir)?;
-            let _held = self.taken_up().gates[shard as usize].write().await; // H-1
+            let _held = self.shard(shard).gate.write().await; // H-1
             // What was let through before stands in the log by then. It need not be done here: a full disk may be why this
             // node hands over, and then it is not.
             self.rafts()[shard as usize].with_raft_state(|_| ()).await.ok()?;
@@ -68,7 +68,7 @@ impl Node {
 
     /// Whether another node could serve a shard that this one leads: to have the log is not to have applied it.
     pub(crate) async fn is_ready(&self, shard: ShardId, node: NodeId) -> bool {
-        let applied = self.taken_up().ledgers[shard as usize].applied().index();
+        let applied = self.shard(shard).ledger.applied().index();
         let outline = self.ask_outline(shard, node).await;
         outline.is_some_and(|outline| outline.is_complete && outline.applied_index() + CLOSE_BY >= applied)
     }

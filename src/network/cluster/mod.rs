@@ -3,8 +3,9 @@
 //! - What is said: `settings`, how a node takes part; `visit`, what a program asks that is no member; `request` and
 //!   `link`, how the nodes talk; `routes`, whom to ask for a shard that is not here.
 //! - What a node has: `proposals`, what it wants decided; `identity`, who it is; `producers`, their names; `seats`, the members of
-//!   groups that it coordinates; `recovery`, how it goes on alone; `rules`, who may do what and how much; `node`, all of it.
-//! - What it does: `handover`, how another comes to lead; `balance`, how leaders move shards, and `custody`, how their
+//!   groups that it coordinates; `recovery`, how it goes on alone; `rules`, who may do what and how much; each
+//!   `shard`; `node`, all of it; `outline`, what it knows of a shard.
+//! - What it does: `decision`, how it gets one; `handover`, how another comes to lead; `balance`, how leaders move shards, and `custody`, how their
 //!   records come and go; `status`; `reception`, for programs that are no members; `answers`;
 //!   `founding`, how it comes to its place; `compliance` with the rules; `transactions`, which somebody has to end; `rounds`;
 //!   `repair` of damaged segments; `carrier`, for members of groups; `crew`, the threads;
@@ -22,7 +23,10 @@ pub(crate) mod producers;
 pub(crate) mod seats;
 pub(crate) mod recovery;
 pub(crate) mod rules;
+pub(crate) mod shard;
 pub(crate) mod node;
+pub(crate) mod outline;
+pub(crate) mod decision;
 pub(crate) mod handover;
 pub(crate) mod balance;
 pub(crate) mod custody;

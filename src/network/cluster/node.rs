@@ -2,15 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use openraft::error::{ClientWriteError, Fatal};
-use openraft::raft::AppendEntriesRequest;
-use openraft::{BasicNode, EntryPayload, RaftMetrics, ServerState, SnapshotPolicy};
+use openraft::error::Fatal;
+use openraft::{BasicNode, EntryPayload, RaftMetrics, SnapshotPolicy};
 use serde::de::DeserializeOwned;
-use tokio::sync::RwLock;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use crate::broker::Broker;
 use crate::error::{Error, Result};
@@ -19,20 +18,19 @@ use crate::network::cluster::identity::Identity;
 use crate::network::cluster::link::Links;
 use crate::network::cluster::proposals::{Locality, Proposals};
 use crate::network::cluster::recovery::{recover, stand_alone};
-use crate::network::cluster::request::{Fault, Greeting, Outline, Proposed, Replica, Request, TRY, decode, encode};
-use crate::network::cluster::routes::{Known, READ_AHEAD_DEFAULT, Routes};
+use crate::network::cluster::request::{Greeting, Request, decode};
+use crate::network::cluster::routes::{READ_AHEAD_DEFAULT, Routes};
 use crate::network::cluster::rules::Rules;
 use crate::network::cluster::seats::Seats;
 use crate::network::cluster::settings::Cluster;
-use crate::network::future::unless;
+use crate::network::cluster::shard::Shard;
 use crate::network::peer::{CallError, Failure, Hello, Lane, Peers, Refusal};
 use crate::network::raft::checkpoint::Member;
-use crate::network::raft::command::{Command, Decided, Item};
 use crate::network::raft::machine::{Ledger, Machine};
 use crate::network::raft::runtime::blocking;
 use crate::network::raft::store::ShardLog;
 use crate::network::raft::wal::Wal;
-use crate::network::raft::{Entry, LogId, NodeId, Raft, ShardId, Vote};
+use crate::network::raft::{Entry, LogId, NodeId, Raft, ShardId};
 use crate::registry::Registry;
 use crate::ring::Notify;
 use crate::sync::plain::Mutex;
@@ -42,9 +40,7 @@ use crate::topic::Home;
 /// How long after its last word nobody stands against a leader, or votes for who does.
 pub(crate) const LEASE: Duration = Duration::from_secs(1);
 /// How long another node has to say how it is.
-const PATIENCE: Duration = Duration::from_millis(500);
-/// How long to wait where nobody leads.
-const PAUSE: Duration = Duration::from_millis(20);
+pub(crate) const PATIENCE: Duration = Duration::from_millis(500);
 
 /// A node of a cluster.
 pub(crate) struct Node {
@@ -83,14 +79,8 @@ pub(crate) struct Node {
 #[derive(Debug)]
 pub(crate) struct TakenUp {
     pub(crate) wal: Arc<Wal>,
-    /// By shard.
-    pub(crate) ledgers: Box<[Arc<Ledger>]>,
-    /// By shard: what is proposed here goes through, but while the shard's leader hands over.
-    pub(crate) gates: Box<[RwLock<()>]>,
-    /// By shard: what others last said of it, while the replica here may not be told. Guards only itself.
-    heard: Box<[Mutex<Option<Outline>>]>,
-    /// By shard: when a leader last spoke to the replica here. Guards only itself.
-    led_at: Box<[Mutex<Option<Instant>>]>,
+    /// By their numbers.
+    pub(crate) shards: Box<[Shard]>,
 }
 
 impl fmt::Debug for Node {
@@ -183,11 +173,9 @@ impl Node {
             let locality = |shard| if identity.remote.contains(&shard) { Locality::Remote } else { Locality::Local };
             self.proposals
                 .open((0..).zip(&ledgers).map(|(shard, ledger)| (Arc::clone(ledger.places()), locality(shard))));
-            let led_at = ledgers.iter().map(|_| Mutex::default()).collect();
-            let heard = ledgers.iter().map(|_| Mutex::default()).collect();
             self.peers.set_hello(Hello { cluster: identity.cluster, node: identity.node });
-            let gates = ledgers.iter().map(|_| RwLock::default()).collect();
-            let is_first = self.taken_up.set(TakenUp { wal, ledgers: ledgers.into(), gates, heard, led_at }).is_ok();
+            let shards = ledgers.into_iter().map(Shard::new).collect();
+            let is_first = self.taken_up.set(TakenUp { wal, shards }).is_ok();
             assert!(is_first, "a node was taken up twice");
             *self.identity.lock() = Some(identity);
             Ok(())
@@ -196,14 +184,14 @@ impl Node {
 
     /// Starts the replicas.
     pub(crate) async fn start(&self, identity: &Identity) -> Result<()> {
-        let TakenUp { wal, ledgers, .. } = self.taken_up();
+        let TakenUp { wal, shards } = self.taken_up();
         let config = openraft::Config {
             cluster_name: format!("{:032x}", identity.cluster),
             heartbeat_interval: 250,
             // Who hears nothing waits for the longer of the two, and then for something between them.
             election_timeout_min: 500,
             election_timeout_max: LEASE.as_millis() as u64,
-            // By bytes: see `look_after`.
+            // By bytes: see `keep_log_short`.
             snapshot_policy: SnapshotPolicy::LogsSinceLast(10_000),
             max_in_snapshot_log_to_keep: 200,
             enable_elect: identity.founders.is_empty(), // N-4
@@ -211,12 +199,13 @@ impl Node {
         };
         let config = Arc::new(config.validate().expect("these numbers fit together"));
         let mut rafts = Vec::new();
-        for (shard, ledger) in (0..).zip(ledgers) {
+        for (shard, Shard { ledger, .. }) in (0..).zip(shards) {
             if !identity.founders.is_empty() && wal.extent(shard).last.is_none() {
                 let first = first_entry(&identity.founders);
                 wal.space().until_there(|| wal.append(shard, [first.clone()])).await?;
             }
-            let (peers, here, members) = (self.peers.clone(), self.settings.address.clone(), Arc::clone(&ledgers[0]));
+            let (peers, here, members) =
+                (self.peers.clone(), self.settings.address.clone(), Arc::clone(&shards[0].ledger));
             let links = Links { shard, peers, here, members, wal: Arc::clone(wal) };
             let noted = Some(Arc::clone(ledger.noted()));
             let log = ShardLog { wal: Arc::clone(wal), shard, node: identity.node, noted };
@@ -232,17 +221,30 @@ impl Node {
         self.taken_up.get().expect("it is taken up before it runs")
     }
 
+    pub(crate) fn shard(&self, shard: ShardId) -> &Shard {
+        &self.taken_up().shards[shard as usize]
+    }
+
     /// What the first shard says of the members.
     pub(crate) fn ledger(&self) -> Option<&Arc<Ledger>> {
-        self.taken_up.get().map(|taken_up| &taken_up.ledgers[0])
+        self.taken_up.get().map(|taken_up| &taken_up.shards[0].ledger)
     }
 
     pub(crate) fn rafts(&self) -> &[Raft] {
         self.rafts.get().map_or(&[], |rafts| rafts)
     }
 
+    /// None until the replicas run.
+    pub(crate) fn shard_ids(&self) -> Range<ShardId> {
+        0..self.rafts().len() as ShardId
+    }
+
     pub(crate) fn proposals(&self) -> &Arc<Proposals> {
         &self.proposals
+    }
+
+    pub(crate) fn routes(&self) -> &Routes {
+        &self.routes
     }
 
     pub(crate) fn registry(&self) -> &Arc<Registry> {
@@ -338,7 +340,7 @@ impl Node {
     /// Whether something waits for space on its disk.
     pub(crate) fn is_short_of_space(&self) -> bool {
         let is_short = |taken_up: &TakenUp| {
-            taken_up.wal.space().is_short() || taken_up.ledgers.iter().any(|ledger| ledger.space().is_short())
+            taken_up.wal.space().is_short() || taken_up.shards.iter().any(|shard| shard.ledger.space().is_short())
         };
         self.taken_up.get().is_some_and(is_short)
     }
@@ -424,63 +426,6 @@ impl Node {
         self.taken_up.get().is_some_and(|taken_up| taken_up.wal.has_voted())
     }
 
-    // ── What it knows of a shard ──
-
-    /// Who leads a shard, as far as this node knows.
-    pub(crate) fn leader_of(&self, shard: ShardId) -> Option<NodeId> {
-        let raft = self.rafts().get(shard as usize)?;
-        let heard = self.taken_up().heard[shard as usize].lock().as_ref().map(|heard| heard.leader);
-        heard.unwrap_or_else(|| raft.metrics().borrow().current_leader)
-    }
-
-    /// A shard as this node knows it, from its replica or from others.
-    pub(crate) fn outline(&self, shard: ShardId) -> Outline {
-        let heard = self.taken_up().heard[shard as usize].lock().clone();
-        heard.unwrap_or_else(|| self.own_outline(shard))
-    }
-
-    /// The same of all shards, once they run.
-    pub(crate) fn outlines(&self) -> impl Iterator<Item = Outline> {
-        (0..).zip(self.rafts()).map(|(shard, _)| self.outline(shard))
-    }
-
-    /// A shard as the replica here knows it, which is not told anything once it was taken out.
-    pub(crate) fn own_outline(&self, shard: ShardId) -> Outline {
-        let (is_complete, metrics) = (self.is_complete(shard), self.rafts()[shard as usize].metrics());
-        let metrics = metrics.borrow();
-        let membership = metrics.membership_config.membership();
-        Outline {
-            node: metrics.id,
-            leader: metrics.current_leader,
-            term: metrics.current_term,
-            voters: membership.voter_ids().collect(),
-            learners: membership.learner_ids().collect(),
-            is_settled: membership.get_joint_config().len() == 1
-                && *metrics.membership_config.log_id() <= metrics.last_applied,
-            applied: metrics.last_applied,
-            is_complete,
-            offsets: Vec::new(),
-        }
-    }
-
-    /// Whether this node serves a shard's records, and lacks none of those that it has applied.
-    pub(crate) fn is_complete(&self, shard: ShardId) -> bool {
-        !self.proposals.line(shard).is_remote() && self.taken_up().ledgers[shard as usize].is_complete()
-    }
-
-    /// Goes by what others say of a shard, or by the replica here again.
-    pub(crate) fn set_heard(&self, shard: ShardId, outline: Option<Outline>) {
-        *self.taken_up().heard[shard as usize].lock() = outline;
-        self.note_shift();
-    }
-
-    /// Has readers of remote partitions know whom to ask.
-    pub(crate) fn note_routes(&self) {
-        let members = self.members().into_iter().map(|(id, member)| (id, member.address)).collect();
-        let leaders = self.outlines().map(|outline| outline.leader).collect();
-        self.routes.note(Known { cluster: self.accepted().map_or(0, |identity| identity.cluster), members, leaders });
-    }
-
     // ── What it asks ──
 
     /// How another member is; `None` if it does not answer.
@@ -498,18 +443,12 @@ impl Node {
         }
     }
 
-    /// How another member's replica of a shard is; `None` if it does not answer.
-    pub(crate) async fn ask_outline(&self, shard: ShardId, node: NodeId) -> Option<Outline> {
-        let request = Request::Outline(Replica { shard, node });
-        self.ask(&self.address_of(shard, node)?, Lane::Control, &request, PATIENCE).await?
-    }
-
     /// Whether the others say that this node was a member, and is none any more.
     pub(crate) async fn has_left(&self) -> bool {
         let here = self.accepted().map_or(0, |identity| identity.node);
         let members = self.members();
         for (_, member) in members.into_iter().filter(|(id, _)| *id != here) {
-            match self.peers.call(&member.address, Lane::Control, encode(&Request::HasLeft(here)), PATIENCE).await {
+            match self.routes.call(&member.address, Lane::Control, &Request::HasLeft(here), PATIENCE).await {
                 Ok(answer) => return decode(&answer).unwrap_or(false),
                 Err(CallError { source: Failure::Refused(Refusal::Removed), .. }) => return true,
                 Err(_) => {}
@@ -526,127 +465,7 @@ impl Node {
         request: &Request,
         patience: Duration,
     ) -> Option<T> {
-        decode(&self.call(address, lane, request, patience).await?)
-    }
-
-    /// The same, with the answer as it came.
-    pub(crate) async fn call(
-        &self,
-        address: &str,
-        lane: Lane,
-        request: &Request,
-        patience: Duration,
-    ) -> Option<Vec<u8>> {
-        self.peers.call(address, lane, encode(request), patience).await.ok()
-    }
-
-    /// Has something decided, and waits for it as a task.
-    ///
-    /// # Errors
-    /// Why it was refused, or that no majority has decided in time.
-    pub(crate) async fn decide(&self, shard: ShardId, item: Item) -> Result<u64> {
-        self.proposals.ask(shard, item).wait().await
-    }
-
-    /// Has a shard's leader decide on a command, whoever that is by then; with the entry's id.
-    pub(crate) async fn have_decided(
-        &self,
-        shard: ShardId,
-        command: Command,
-        late: Instant,
-    ) -> Result<(LogId, Decided)> {
-        while Instant::now() < late {
-            let proposed = match self.leader_of(shard) {
-                None => None,
-                Some(leader) if self.is(leader) => Some(self.propose_here(shard, command.clone()).await),
-                Some(leader) => match self.address_of(shard, leader) {
-                    None => None,
-                    Some(address) => {
-                        let request = Request::Propose(shard, command.clone());
-                        // One that is gone may never say so.
-                        let is_other = |other: NodeId| (other != leader).then_some(());
-                        let overtaken = self.shifts.until(|| self.leader_of(shard).and_then(is_other));
-                        unless(overtaken, self.ask(&address, Lane::Bulk, &request, TRY)).await.flatten()
-                    }
-                },
-            };
-            match proposed {
-                Some(Ok((entry, decided))) => {
-                    self.learn_committed(shard, entry).await;
-                    return Ok((entry, decided));
-                }
-                Some(Err(_)) | None => sleep(PAUSE).await,
-            }
-        }
-        Err(self.proposals.late())
-    }
-
-    /// Tells the replica here that an entry is committed, as its leader will a little later: who has sent waits for it.
-    async fn learn_committed(&self, shard: ShardId, entry: LogId) {
-        let (wal, vote) = (&self.taken_up().wal, Vote::new_committed(entry.leader_id.term, entry.leader_id.node_id));
-        let follows = !self.is(vote.leader_id.node_id) && wal.vote(shard) == Some(vote);
-        const BEHIND_MAX: u64 = 16;
-        let applied = self.taken_up().ledgers[shard as usize].applied();
-        if follows && wal.extent(shard).last >= Some(entry) && applied.index() + BEHIND_MAX >= entry.index {
-            let news = AppendEntriesRequest {
-                vote,
-                prev_log_id: Some(entry),
-                entries: Vec::new(),
-                leader_commit: Some(entry),
-            };
-            let learning = async {
-                let _ = self.rafts()[shard as usize].append_entries(news).await;
-                // Senders that were woken before would fall asleep once more.
-                applied.until(entry.index).await;
-            };
-            // A replica that waits for its disk holds up no answer.
-            let _ = timeout(PAUSE, learning).await;
-        }
-    }
-
-    /// Has this node decide, if it leads.
-    pub(crate) async fn propose_here(&self, shard: ShardId, command: Command) -> Proposed {
-        let raft = self.rafts().get(shard as usize).ok_or(Fault::NotReady)?;
-        let written = async {
-            let written = {
-                let _open = self.taken_up().gates[shard as usize].read().await; // H-1
-                raft.client_write_ff(command).await
-            };
-            written.ok()?.await.ok()
-        };
-        match timeout(TRY, written).await {
-            Ok(Some(Ok(written))) => Ok((written.log_id, written.data)),
-            Ok(Some(Err(ClientWriteError::ForwardToLeader(forward)))) => Err(Fault::NotLeader(forward.leader_id)),
-            Ok(Some(Err(ClientWriteError::ChangeMembershipError(_))) | None) | Err(_) => Err(Fault::NotReady),
-        }
-    }
-
-    /// Waits until this node has done everything that the first shard had decided when it was asked. Whether it has.
-    pub(crate) async fn keep_up(&self) -> bool {
-        let Some(leader) = self.rafts()[0].metrics().borrow().current_leader else { return false };
-        let last = match self.is(leader) {
-            true => self.last_decided(0).await.ok(),
-            false => match self.address_of(0, leader) {
-                Some(address) => {
-                    let last: Option<Result<u64, Fault>> =
-                        self.ask(&address, Lane::Control, &Request::Last(0), TRY).await;
-                    last.and_then(Result::ok)
-                }
-                None => None,
-            },
-        };
-        let Some(last) = last else { return false };
-        timeout(TRY, self.taken_up().ledgers[0].applied().until(last)).await.is_ok() && self.is_complete(0)
-    }
-
-    /// The last that a shard has decided, if this node leads it: most nodes are asked whether it still does.
-    pub(crate) async fn last_decided(&self, shard: ShardId) -> Result<u64, Fault> {
-        let raft = self.rafts().get(shard as usize).ok_or(Fault::NotReady)?;
-        match timeout(TRY, raft.get_read_log_id()).await {
-            Ok(Ok((last, _))) => Ok(last.map_or(0, |last| last.index)),
-            Ok(Err(_)) => Err(Fault::NotLeader(None)),
-            Err(_) => Err(Fault::NotReady),
-        }
+        decode(&self.routes.call(address, lane, request, patience).await.ok()?)
     }
 
     pub(crate) fn address_of(&self, shard: ShardId, node: NodeId) -> Option<String> {
@@ -657,9 +476,9 @@ impl Node {
         })
     }
 
-    /// Something has changed in a shard.
-    pub(crate) fn note_shift(&self) {
-        self.shifts.notify_all();
+    /// News of whatever changes in a shard.
+    pub(crate) fn shifts(&self) -> &Notify {
+        &self.shifts
     }
 
     /// Waits until `ready` has an answer to how a shard is here.
@@ -670,28 +489,6 @@ impl Node {
     ) -> R {
         let metrics = self.rafts()[shard as usize].metrics();
         self.shifts.until(|| ready(&metrics.borrow())).await
-    }
-
-    /// A leader has just spoken to the replica here.
-    pub(crate) fn note_led(&self, shard: ShardId) {
-        *self.taken_up().led_at[shard as usize].lock() = Some(Instant::now());
-    }
-
-    /// Whether this node hears of what a shard decides: the leader has spoken lately, or if that is itself, most others
-    /// have. To the engine a replica without a vote has its last leader for ever.
-    pub(crate) fn is_in_touch(&self, shard: ShardId) -> bool {
-        let Some(raft) = self.rafts().get(shard as usize) else { return false };
-        let RaftMetrics { state, current_leader, millis_since_quorum_ack, .. } = *raft.metrics().borrow();
-        let silence = match state {
-            ServerState::Leader => Some(Duration::from_millis(millis_since_quorum_ack.unwrap_or(0))),
-            _ => self.taken_up().led_at[shard as usize].lock().map(|at| at.elapsed()),
-        };
-        current_leader.is_some() && silence.is_some_and(|silence| silence < TRY)
-    }
-
-    /// Whether this node leads a shard, as far as it knows.
-    pub(crate) fn leads(&self, shard: ShardId) -> bool {
-        self.rafts().get(shard as usize).is_some_and(|raft| raft.metrics().borrow().state == ServerState::Leader)
     }
 }
 

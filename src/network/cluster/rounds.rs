@@ -39,9 +39,9 @@ pub(crate) async fn run(node: &Arc<Node>) -> Result<Infallible> {
     };
     node.take_up(identity)?;
     let identity = node.accepted().expect("it was taken up");
-    for ledger in &node.taken_up().ledgers {
+    for shard in &node.taken_up().shards {
         let supplier: Weak<Node> = Arc::downgrade(node);
-        ledger.set_supplier(supplier);
+        shard.ledger.set_supplier(supplier);
     }
     node.start(&identity).await?;
     // They end with this task.
@@ -63,7 +63,7 @@ pub(crate) async fn run(node: &Arc<Node>) -> Result<Infallible> {
     let settling = async {
         if !identity.founders.is_empty() {
             founding::found(node, &identity).await?;
-        } else if !node.taken_up().ledgers[0].members().all.contains_key(&identity.node) {
+        } else if !node.shard(0).ledger.members().all.contains_key(&identity.node) {
             founding::arrive(node, identity.node).await;
         }
         pending().await
@@ -85,7 +85,7 @@ async fn go_round(node: &Node) -> Result<Infallible> {
         blocking(|| node.groups().heed_term());
         blocking(|| node.seats().look_after());
         node.note_routes();
-        for (shard, _) in (0..).zip(node.rafts()) {
+        for shard in node.shard_ids() {
             node.proposals().line(shard).set_majority(node.is_in_touch(shard));
         }
         keep_log_short(node).await;
@@ -112,7 +112,7 @@ async fn heed(node: Arc<Node>, shard: ShardId) {
             (now.state == ServerState::Leader).then_some(now.current_term)
         };
         // First: groups may wait for the disk.
-        node.note_shift();
+        node.shifts().notify_all();
         if node.proposals().line(shard).set_term(term) && shard == 0 {
             blocking(|| node.groups().heed_term());
         }
@@ -164,7 +164,7 @@ async fn arrange(node: Arc<Node>, id: NodeId) {
 async fn propose(node: Arc<Node>, shard: ShardId) {
     let Some(Identity { node: id, incarnation, .. }) = node.accepted() else { return };
     let clock = node.registry().home().clock.clone();
-    let listed = node.taken_up().ledgers[0].applied();
+    let listed = node.shard(0).ledger.applied();
     let line = node.proposals().line(shard);
     for number in 1.. {
         let asked = line.take().await;
@@ -177,7 +177,7 @@ async fn propose(node: Arc<Node>, shard: ShardId) {
         if let Ok((index, _)) = &decided {
             line.note_told(*index);
             if asked.iter().any(Asked::is_change) {
-                let applied = node.taken_up().ledgers[shard as usize].applied();
+                let applied = node.shard(shard).ledger.applied();
                 let is_remote = node.until(shard, |_| line.is_remote().then_some(()));
                 // Who is late here finds it done a little later.
                 let _ = timeout_at(late, first(applied.until(*index), is_remote)).await;

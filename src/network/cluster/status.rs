@@ -106,7 +106,7 @@ impl ClusterStatus {
                 term,
                 voters,
                 learners,
-                preferred: node.taken_up().ledgers[0].voters_for(shard),
+                preferred: node.shard(0).ledger.voters_for(shard),
                 is_local: node.is_complete(shard),
                 last: metrics.last_log_index.unwrap_or(0),
                 applied: metrics.last_applied.map_or(0, |applied| applied.index),

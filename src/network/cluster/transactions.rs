@@ -16,7 +16,7 @@ const ROUND: Duration = Duration::from_millis(250);
 
 /// Has readers here hear of whatever ends, by whichever node.
 pub(crate) async fn hear(node: Arc<Node>) {
-    let (applied, transactions) = (node.taken_up().ledgers[0].applied(), Transactions::of(node.broker()));
+    let (applied, transactions) = (node.shard(0).ledger.applied(), Transactions::of(node.broker()));
     loop {
         let heard = applied.index();
         if transactions.has_news() {

@@ -1,0 +1,97 @@
+//! What a node knows of a shard: from its own replica, or from others where that is not told.
+
+use std::time::Duration;
+
+use openraft::{RaftMetrics, ServerState};
+use tokio::time::Instant;
+
+use crate::network::cluster::node::{Node, PATIENCE};
+use crate::network::cluster::request::{Outline, Replica, Request, TRY};
+use crate::network::cluster::routes::Known;
+use crate::network::peer::Lane;
+use crate::network::raft::{NodeId, ShardId};
+
+impl Node {
+    /// Who leads a shard, as far as this node knows.
+    pub(crate) fn leader_of(&self, shard: ShardId) -> Option<NodeId> {
+        let raft = self.rafts().get(shard as usize)?;
+        let heard = self.shard(shard).heard.lock().as_ref().map(|heard| heard.leader);
+        heard.unwrap_or_else(|| raft.metrics().borrow().current_leader)
+    }
+
+    /// A shard as this node knows it, from its replica or from others.
+    pub(crate) fn outline(&self, shard: ShardId) -> Outline {
+        let heard = self.shard(shard).heard.lock().clone();
+        heard.unwrap_or_else(|| self.own_outline(shard))
+    }
+
+    /// The same of all shards, once they run.
+    pub(crate) fn outlines(&self) -> impl Iterator<Item = Outline> {
+        self.shard_ids().map(|shard| self.outline(shard))
+    }
+
+    /// A shard as the replica here knows it, which is not told anything once it was taken out.
+    pub(crate) fn own_outline(&self, shard: ShardId) -> Outline {
+        let (is_complete, metrics) = (self.is_complete(shard), self.rafts()[shard as usize].metrics());
+        let metrics = metrics.borrow();
+        let membership = metrics.membership_config.membership();
+        Outline {
+            node: metrics.id,
+            leader: metrics.current_leader,
+            term: metrics.current_term,
+            voters: membership.voter_ids().collect(),
+            learners: membership.learner_ids().collect(),
+            is_settled: membership.get_joint_config().len() == 1
+                && *metrics.membership_config.log_id() <= metrics.last_applied,
+            applied: metrics.last_applied,
+            is_complete,
+            offsets: Vec::new(),
+        }
+    }
+
+    /// Whether this node serves a shard's records, and lacks none of those that it has applied.
+    pub(crate) fn is_complete(&self, shard: ShardId) -> bool {
+        !self.proposals().line(shard).is_remote() && self.shard(shard).ledger.is_complete()
+    }
+
+    /// Goes by what others say of a shard, or by the replica here again.
+    pub(crate) fn set_heard(&self, shard: ShardId, outline: Option<Outline>) {
+        *self.shard(shard).heard.lock() = outline;
+        self.shifts().notify_all();
+    }
+
+    /// Has readers of remote partitions know whom to ask.
+    pub(crate) fn note_routes(&self) {
+        let members = self.members().into_iter().map(|(id, member)| (id, member.address)).collect();
+        let leaders = self.shard_ids().map(|shard| self.leader_of(shard)).collect();
+        self.routes().note(Known { cluster: self.accepted().map_or(0, |identity| identity.cluster), members, leaders });
+    }
+
+    /// How another member's replica of a shard is; `None` if it does not answer.
+    pub(crate) async fn ask_outline(&self, shard: ShardId, node: NodeId) -> Option<Outline> {
+        let request = Request::Outline(Replica { shard, node });
+        self.ask(&self.address_of(shard, node)?, Lane::Control, &request, PATIENCE).await?
+    }
+
+    /// A leader has just spoken to the replica here.
+    pub(crate) fn note_led(&self, shard: ShardId) {
+        *self.shard(shard).led_at.lock() = Some(Instant::now());
+    }
+
+    /// Whether this node hears of what a shard decides: the leader has spoken lately, or if that is itself, most others
+    /// have. To the engine a replica without a vote has its last leader for ever.
+    pub(crate) fn is_in_touch(&self, shard: ShardId) -> bool {
+        let Some(raft) = self.rafts().get(shard as usize) else { return false };
+        let RaftMetrics { state, current_leader, millis_since_quorum_ack, .. } = *raft.metrics().borrow();
+        let silence = match state {
+            ServerState::Leader => Some(Duration::from_millis(millis_since_quorum_ack.unwrap_or(0))),
+            _ => self.shard(shard).led_at.lock().map(|at| at.elapsed()),
+        };
+        current_leader.is_some() && silence.is_some_and(|silence| silence < TRY)
+    }
+
+    /// Whether this node leads a shard, as far as it knows.
+    pub(crate) fn leads(&self, shard: ShardId) -> bool {
+        self.rafts().get(shard as usize).is_some_and(|raft| raft.metrics().borrow().state == ServerState::Leader)
+    }
+}

@@ -1,0 +1,29 @@
+//! What a node keeps for each shard, beside the engine's replica.
+
+use std::sync::Arc;
+
+use tokio::sync::RwLock;
+use tokio::time::Instant;
+
+use crate::network::cluster::request::Outline;
+use crate::network::raft::machine::Ledger;
+use crate::sync::plain::Mutex;
+
+/// One shard on one node. Each lock guards only its own field.
+#[derive(Debug)]
+pub(crate) struct Shard {
+    pub(crate) ledger: Arc<Ledger>,
+    /// What is proposed here goes through, but while the leader hands over.
+    pub(crate) gate: RwLock<()>,
+    /// What others last said of it, while the replica here may not be told.
+    pub(crate) heard: Mutex<Option<Outline>>,
+    /// When a leader last spoke to the replica here.
+    pub(crate) led_at: Mutex<Option<Instant>>,
+}
+
+impl Shard {
+    pub(crate) fn new(ledger: Arc<Ledger>) -> Self {
+        let (gate, heard, led_at) = Default::default();
+        Self { ledger, gate, heard, led_at }
+    }
+}
