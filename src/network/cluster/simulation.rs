@@ -5,12 +5,13 @@
 //! awaited.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::broker::{Broker, BrokerBuilder};
 use crate::config::TopicConfig;
 use crate::error::Result;
-use crate::network::cluster::Running;
 use crate::network::cluster::settings::Cluster;
+use crate::network::cluster::{ClusterHandle, Running};
 pub use crate::network::peer::net::{Acceptor, BoxFuture, Net, Stream};
 use crate::network::raft::command::Item;
 use crate::network::raft::runtime;
@@ -62,4 +63,11 @@ pub async fn remove(broker: &Broker, name: &str) -> Result<()> {
     let cluster = broker.cluster()?;
     let node = cluster.member(name)?;
     cluster.node()?.decide(0, Item::Dismiss { node }).await.map(drop)
+}
+
+/// Has each sync of a node's entries take so much longer, if it runs on a simulated disk and has a place.
+pub fn delay_syncs(cluster: &ClusterHandle, by: Duration) {
+    if let Some(node) = cluster.node().ok().filter(|node| node.ledger().is_some()) {
+        node.taken_up().wal.delay_syncs(by);
+    }
 }

@@ -108,11 +108,11 @@ impl RngCore for Dice {
     }
 }
 
-/// Waits as long as a simulated disk takes to sync: now and then longer than a round trip, so that the power can go while
+/// How long a simulated disk takes to sync: now and then longer than a round trip, so that the power can go while
 /// other nodes are further than this one.
-pub(crate) async fn simulated_sync_time() {
+pub(crate) fn simulated_sync_time() -> Duration {
     let millis_max = if Dice.next_u64().is_multiple_of(4) { 200 } else { 5 };
-    tokio::time::sleep(Duration::from_millis(Dice.next_u64() % millis_max)).await;
+    Duration::from_millis(Dice.next_u64() % millis_max)
 }
 
 /// How long to wait before a full disk is tried again.

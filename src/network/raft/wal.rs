@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -58,8 +59,17 @@ pub(crate) struct Wal {
     /// Guards the writer and what is known; held while something is appended, not while the disk is waited for.
     state: Mutex<State>,
     space: Space,
-    /// Syncs what was submitted, for all shards at once. `None` on a simulated disk, where there are no threads.
-    syncer: Option<Worker<Offset>>,
+    syncer: Syncer,
+}
+
+/// Syncs what was submitted, for all shards at once.
+#[derive(Debug)]
+enum Syncer {
+    Thread(Worker<Offset>),
+    /// On a simulated disk, where there are no threads. Each takes `delay` longer than it would.
+    Tasks {
+        delay: Mutex<Duration>,
+    },
 }
 
 #[derive(Debug)]
@@ -129,7 +139,10 @@ impl Wal {
         let synced = Arc::downgrade(&log);
         // A failure fences the log, which tells whoever waits.
         let sync = move |end| drop(synced.upgrade().map(|log| log.sync_to(end)));
-        let syncer = home.fs.allows_threads().then(|| Worker::new("headwater-wal", sync));
+        let syncer = match home.fs.allows_threads() {
+            true => Syncer::Thread(Worker::new("headwater-wal", sync)),
+            false => Syncer::Tasks { delay: Mutex::default() },
+        };
         Ok(Self { log, state, space: Space::default(), syncer })
     }
 
@@ -154,15 +167,22 @@ impl Wal {
     pub(crate) fn submit(&self, shard: ShardId, entries: impl IntoIterator<Item = Entry>) -> Result<()> {
         let end = self.state.lock().append(entries.into_iter().map(|entry| (shard, Note::Entry(entry))))?;
         match &self.syncer {
-            Some(syncer) => syncer.submit(end).or_else(|end| self.log.sync_to(end)),
-            None => {
-                let log = Arc::clone(&self.log);
+            Syncer::Thread(worker) => worker.submit(end).or_else(|end| self.log.sync_to(end)),
+            Syncer::Tasks { delay } => {
+                let (log, time) = (Arc::clone(&self.log), simulated_sync_time() + *delay.lock());
                 tokio::spawn(async move {
-                    simulated_sync_time().await;
+                    tokio::time::sleep(time).await;
                     log.sync_to(end)
                 });
                 Ok(())
             }
+        }
+    }
+
+    /// Has a simulated disk take so much longer for what is submitted from now on.
+    pub(crate) fn delay_syncs(&self, by: Duration) {
+        if let Syncer::Tasks { delay } = &self.syncer {
+            *delay.lock() = by;
         }
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use headwater::fs::Simulated;
-use headwater::simulation::{create_topic, open, remove, start};
+use headwater::simulation::{create_topic, delay_syncs, open, remove, start};
 use headwater::time::Clock;
 use headwater::{Broker, Cluster, ClusterHandle, Error, Record, Start, Topic, TopicConfig};
 use tokio::task::spawn_local;
@@ -238,9 +238,12 @@ impl Host {
                 && *self.seen.borrow() == *self.world.ends.borrow()
                 && self.cluster.borrow().as_ref().is_some_and(|cluster| is_placed(&cluster.status()))
     }
-}
 
-impl Host {
+    /// Has its disk be slow, until it is started again.
+    pub(crate) fn delay_syncs(&self, by: Duration) {
+        self.cluster.borrow().iter().for_each(|cluster| delay_syncs(cluster, by));
+    }
+
     /// Says how far it is, of one that should be further.
     pub(crate) fn complain(&self) {
         let (seen, ends) = (self.seen.borrow(), self.world.ends.borrow());

@@ -46,10 +46,14 @@ pub(crate) enum Fault {
     Leave,
     DiskLoss,
     Corruption,
+    /// Each sync of one host takes up to a second.
+    SlowDisk,
+    /// The disks of all hosts but one stand still, then all lose power, and that one is the last to come back.
+    Brownout,
 }
 
 impl Fault {
-    const ALL: [(Self, &str); 15] = [
+    const ALL: [(Self, &str); 17] = [
         (Self::PowerCut, "power cuts"),
         (Self::PowerCutOfAll, "power cuts of all"),
         (Self::Kill, "kills"),
@@ -65,6 +69,8 @@ impl Fault {
         (Self::Leave, "leaves"),
         (Self::DiskLoss, "lost disks"),
         (Self::Corruption, "corrupted files"),
+        (Self::SlowDisk, "slow disks"),
+        (Self::Brownout, "brownouts"),
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -95,6 +101,8 @@ enum Step {
     /// With empty disks.
     Renew(usize),
     CalmLinks,
+    CalmDisk(usize),
+    CutPower(usize),
 }
 
 struct Life {
@@ -102,8 +110,8 @@ struct Life {
     random: Random,
     world: Rc<World>,
     hosts: Vec<Rc<Host>>,
-    /// By time, then by number.
-    agenda: BTreeMap<(Duration, usize), Step>,
+    /// By time.
+    agenda: BTreeMap<Duration, Vec<Step>>,
     faults: Vec<(Duration, Fault)>,
     are_links_troubled: bool,
     /// At most once: records are safe while most of their copies are.
@@ -192,10 +200,9 @@ impl Life {
     /// Lets some time pass, and does what is due.
     fn pass(&mut self) {
         while let Some(entry) = self.agenda.first_entry()
-            && entry.key().0 <= self.sim.elapsed()
+            && *entry.key() <= self.sim.elapsed()
         {
-            let step = entry.remove();
-            self.take(step);
+            entry.remove().into_iter().for_each(|step| self.take(step));
         }
         if let Err(error) = self.sim.step() {
             self.world.trouble(format!("a host ended: {error}"));
@@ -213,6 +220,8 @@ impl Life {
                 self.start(at);
             }
             Step::CalmLinks => self.calm_links(),
+            Step::CalmDisk(at) => self.hosts[at].delay_syncs(Duration::ZERO),
+            Step::CutPower(at) => self.cut_power(at),
         }
     }
 
@@ -243,8 +252,12 @@ impl Life {
     }
 
     fn later(&mut self, within: Duration, step: Step) {
-        let at = self.sim.elapsed() + Duration::from_millis(self.random.below(within.as_millis() as u64));
-        self.agenda.insert((at, self.agenda.len() + self.faults.len() * 16), step);
+        let time = Duration::from_millis(self.random.below(within.as_millis() as u64));
+        self.after(time, step);
+    }
+
+    fn after(&mut self, time: Duration, step: Step) {
+        self.agenda.entry(self.sim.elapsed() + time).or_default().push(step);
     }
 
     /// Has something happen, if it can.
@@ -274,6 +287,18 @@ impl Life {
                     *self.hosts[one].machine.borrow_mut() = left;
                 }
                 self.later(SOON, Step::Start(one));
+            }
+            Fault::SlowDisk => {
+                self.hosts[one].delay_syncs(Duration::from_millis(self.random.below(1000)));
+                self.later(2 * SOON, Step::CalmDisk(one));
+            }
+            Fault::Brownout => {
+                let time = Duration::from_millis(100 + self.random.below(900));
+                others.iter().for_each(|at| self.hosts[*at].delay_syncs(time));
+                for at in on {
+                    self.after(time, Step::CutPower(at));
+                    self.after(if at == one { time + SOON } else { time }, Step::Start(at));
+                }
             }
             Fault::ClockJump => {
                 let clock = &self.hosts[one].clock;
@@ -380,9 +405,7 @@ impl Life {
 
     /// Everything is well again: all must come to the same, and soon.
     fn recover(&mut self) {
-        while let Some((_, step)) = self.agenda.pop_first() {
-            self.take(step);
-        }
+        std::mem::take(&mut self.agenda).into_values().flatten().for_each(|step| self.take(step));
         self.calm_links();
         self.hosts.iter().for_each(|host| host.rereads.set(host.is_corrupted.get()));
         let since = self.sim.elapsed();
