@@ -14,11 +14,13 @@ use crate::{addresses, until};
 const SHARDS: u32 = 6;
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Whether each shard is where it is to be, as far as one node knows, and that has the records of its own and no others.
+/// Whether each shard is where it is to be and in sync, as far as one node knows, and that has the records of its own and no
+/// others.
 pub(crate) fn is_placed(status: &ClusterStatus) -> bool {
     let Some(node) = status.node.filter(|_| !status.shards.is_empty()) else { return false };
     status.shards.iter().enumerate().all(|(at, shard)| {
         BTreeSet::from_iter(&shard.voters) == BTreeSet::from_iter(&shard.preferred)
+            && shard.voters.iter().all(|voter| shard.in_sync.contains(voter))
             && shard.is_local == (at == 0 || shard.voters.contains(&node))
     })
 }

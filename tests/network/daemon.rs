@@ -152,6 +152,10 @@ impl Three {
         lines.lines().map(|line| serde_json::from_str(line).expect("an object")).collect()
     }
 
+    fn in_sync(&self, at: usize) -> Vec<u64> {
+        self.nodes(at).iter().map(|node| node["in_sync"].as_u64().expect("a number")).collect()
+    }
+
     fn states(&self, at: usize) -> Vec<String> {
         self.nodes(at).iter().map(|node| node["state"].as_str().expect("a word").into()).collect()
     }
@@ -207,7 +211,7 @@ fn producing_and_consuming_outlive_the_node_that_they_talk_to() {
         let mut command = program(&words.split(' ').collect::<Vec<_>>());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it is built")
     };
-    let mut producing = start("produce orders --separator :");
+    let mut producing = start("produce orders --separator : --acks replicated");
     let consuming = ["consume orders --follow", "consume orders --follow --group billing"].map(start);
     let mut readers = consuming.map(|mut child| {
         let lines = BufReader::new(child.stdout.take().expect("it is piped")).lines();
@@ -234,9 +238,11 @@ fn producing_and_consuming_outlive_the_node_that_they_talk_to() {
         while !missing.is_empty() {
             missing.remove(&group.next().expect("it goes on"));
         }
+        until("it is missed", || three.in_sync(0).into_iter().eq((0..3).map(|node| if node == at { 0 } else { 6 })));
         let again = three.serve(at, &[]);
         three.daemons.insert(at, again);
         until("all are up", || three.states(at) == ["up"; 3]);
+        until("it has caught up", || three.in_sync(at) == [6; 3]);
     }
     drop(input);
     assert!(producing.wait().expect("it ends").success());

@@ -30,7 +30,7 @@ pub(crate) struct Cluster {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Lists the nodes that clients are told of, whether they answer, and how many partitions each leads
+    /// Lists the nodes that clients are told of, whether they answer, how many partitions each leads, and in how many it is in sync
     Status,
     /// Has a node that runs leave for good, and waits until the others have what it had.
     ///
@@ -62,25 +62,40 @@ struct Node {
     state: &'static str,
     /// Partitions of which it is the leader.
     leads: usize,
+    /// Partitions that it has.
+    replicas: usize,
+    /// Those of them in which it has caught up.
+    in_sync: usize,
     /// Whether it looks after groups and transactions.
     coordinator: bool,
 }
 
 impl Row for Node {
-    const HEAD: &'static [&'static str] = &["NODE", "NAME", "ADDRESS", "STATE", "LEADS", "COORDINATOR"];
+    const HEAD: &'static [&'static str] = &["NODE", "NAME", "ADDRESS", "STATE", "LEADS", "IN SYNC", "COORDINATOR"];
 
     fn cells(&self) -> Vec<String> {
         let coordinator = if self.coordinator { "yes" } else { "" };
         let (name, leads) = (self.name.clone().unwrap_or_else(|| "-".into()), self.leads.to_string());
-        vec![self.node.to_string(), name, self.address.clone(), self.state.into(), leads, coordinator.into()]
+        let in_sync = format!("{} of {}", self.in_sync, self.replicas);
+        vec![self.node.to_string(), name, self.address.clone(), self.state.into(), leads, in_sync, coordinator.into()]
     }
 }
 
 impl Node {
     fn new(cluster: &str, node: ClusterNode) -> Self {
-        let ClusterNode { id, name, address, is_up, leads, is_coordinator, .. } = node;
+        let ClusterNode { id, name, address, is_up, leads, replicas, in_sync, is_coordinator } = node;
         let state = if is_up { "up" } else { "down" };
-        Self { cluster: cluster.into(), node: id, name, address, state, leads, coordinator: is_coordinator }
+        Self {
+            cluster: cluster.into(),
+            node: id,
+            name,
+            address,
+            state,
+            leads,
+            replicas,
+            in_sync,
+            coordinator: is_coordinator,
+        }
     }
 }
 

@@ -35,6 +35,10 @@ pub struct ClusterNode {
     pub is_up: bool,
     /// How many partitions it leads.
     pub leads: usize,
+    /// Of how many it has a replica that votes.
+    pub replicas: usize,
+    /// How many of those are in sync.
+    pub in_sync: usize,
     /// Whether it coordinates groups and transactions.
     pub is_coordinator: bool,
 }
@@ -54,12 +58,15 @@ impl Client {
         let mut nodes = Vec::new();
         for broker in &told.brokers {
             let id = broker.broker_id;
+            let replicas = || self.topics.values().flat_map(|topic| &topic.replicas).filter(|(node, _)| *node == id);
             nodes.push(ClusterNode {
                 id,
                 name: broker.rack.as_deref().map(str::to_owned),
                 address: at(&broker.host, broker.port),
                 is_up: self.answers(id),
                 leads: leaders.iter().filter(|leader| **leader == id).count(),
+                replicas: replicas().count(),
+                in_sync: replicas().filter(|(_, is_in_sync)| *is_in_sync).count(),
                 is_coordinator: told.controller_id == id,
             });
         }

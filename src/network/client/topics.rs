@@ -32,6 +32,8 @@ pub(super) struct Known {
     pub(super) id: TopicId,
     /// Who leads each partition.
     pub(super) leaders: Vec<i32>,
+    /// For each replica of a partition its node, and whether it is in sync.
+    pub(super) replicas: Vec<(i32, bool)>,
     /// What one batch may have, once somebody has sent.
     pub(super) batch_bytes: Option<usize>,
 }
@@ -230,14 +232,15 @@ impl Client {
             let name = topic.name.as_deref().unwrap_or_default();
             ClientError::check(topic.error_code, None, || format!("topic {name}"))?;
             let name = TopicName::new(name).map_err(|e| answer.strange(e.to_string()))?;
-            let mut leaders = vec![-1; topic.partitions.len()];
+            let (mut leaders, mut replicas) = (vec![-1; topic.partitions.len()], Vec::new());
             for partition in &topic.partitions {
                 let slot = usize::try_from(partition.partition_index).ok().and_then(|index| leaders.get_mut(index));
                 *slot.ok_or_else(|| answer.strange(format!("{name} has holes in its partitions")))? =
                     partition.leader_id;
+                replicas.extend(partition.replica_nodes.iter().map(|node| (*node, partition.isr_nodes.contains(node))));
             }
             let id = TopicId(u128::from_be_bytes(topic.topic_id));
-            self.topics.insert(name, Known { id, leaders, batch_bytes: None });
+            self.topics.insert(name, Known { id, leaders, replicas, batch_bytes: None });
         }
         Ok(())
     }

@@ -71,6 +71,7 @@ impl Node {
             Request::Inquire(inquiry) => encode(&blocking(|| self.broker().look_into(&inquiry).map_err(Refused::from))),
             Request::Last(shard) => encode(&self.last_decided(shard).await),
             Request::Outline(replica) => encode(&blocking(|| self.describe(replica))),
+            Request::Applied(node) => encode(&self.applied(node)),
             Request::Standing { place, ids, epoch } => encode(&self.standing(place, &ids, epoch).await),
             Request::HasLeft(node) => encode(&self.ledger().is_some_and(|ledger| ledger.members().has_forgotten(node))),
         }

@@ -48,14 +48,17 @@ impl Nodes for Node {
 
     fn leadership(&self, shard: u32) -> Leadership {
         if shard as usize >= self.rafts().len() {
-            return Leadership { leader: None, epoch: -1, replicas: Vec::new() };
+            return Leadership { leader: None, epoch: -1, replicas: Vec::new(), in_sync: Vec::new() };
         }
-        let outline = self.outline(shard);
+        let (outline, counted) = (self.outline(shard), self.in_sync(shard));
+        // To Kafka's tools a leader is always in sync, and a learner is no replica.
+        let is_in_sync = |id: &NodeId| counted.contains(id) || outline.leader == Some(*id);
+        let in_sync = outline.voters.iter().copied().filter(is_in_sync).map(wire_id).collect();
         let replicas = outline.voters.into_iter().map(wire_id).collect();
         match outline.leader {
-            Some(leader) => Leadership { leader: Some(wire_id(leader)), epoch: epoch(outline.term), replicas },
+            Some(leader) => Leadership { leader: Some(wire_id(leader)), epoch: epoch(outline.term), replicas, in_sync },
             // The term may be one in which nobody ever leads, and clients would not believe an earlier one after it.
-            None => Leadership { leader: None, epoch: -1, replicas },
+            None => Leadership { leader: None, epoch: -1, replicas, in_sync },
         }
     }
 

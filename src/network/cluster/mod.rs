@@ -6,7 +6,7 @@
 //!   groups that it coordinates; `recovery`, how it goes on alone; `rules`, who may do what and how much; each
 //!   `shard`; `node`, all of it; `outline`, what it knows of a shard.
 //! - What it does: `decision`, how it gets one; `handover`, how another comes to lead; `balance`, how leaders move shards, and `custody`, how their
-//!   records come and go; `status`; `reception`, for programs that are no members; `answers`;
+//!   records come and go; `census`, who is in sync; `status`; `reception`, for programs that are no members; `answers`;
 //!   `founding`, how it comes to its place; `compliance` with the rules; `transactions`, which somebody has to end; `rounds`;
 //!   `repair` of damaged segments; `carrier`, for members of groups; `crew`, the threads;
 //!   `clients`, what Kafka's clients are told of it.
@@ -30,6 +30,7 @@ pub(crate) mod decision;
 pub(crate) mod handover;
 pub(crate) mod balance;
 pub(crate) mod custody;
+pub(crate) mod census;
 pub(crate) mod status;
 pub(crate) mod reception;
 pub(crate) mod answers;

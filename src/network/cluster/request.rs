@@ -1,6 +1,7 @@
 //! What nodes ask each other, in postcard: as in [`command`](crate::network::raft::command), variants and fields are
 //! only ever added at the end.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -103,6 +104,8 @@ pub(crate) enum Request {
         from: Offset,
         until: Offset,
     },
+    /// How far is this node? [`Applied`].
+    Applied(NodeId),
 }
 
 impl Request {
@@ -202,6 +205,9 @@ pub(crate) enum Fault {
     #[error("{0}")]
     Refused(String),
 }
+
+/// The last entry that a node has done, in each shard that it serves.
+pub(crate) type Applied = BTreeMap<ShardId, u64>;
 
 /// What a proposal comes to, and in which entry.
 pub(crate) type Proposed = Result<(LogId, Decided), Fault>;

@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout_at};
 
 use crate::error::{Error, Result};
 use crate::network::cluster::balance;
+use crate::network::cluster::census;
 use crate::network::cluster::compliance;
 use crate::network::cluster::custody::Custody;
 use crate::network::cluster::founding;
@@ -45,21 +46,22 @@ pub(crate) async fn run(node: &Arc<Node>) -> Result<Infallible> {
     }
     node.start(&identity).await?;
     // They end with this task.
-    let mut proposers = JoinSet::new();
+    let mut tasks = JoinSet::new();
     for shard in 0..identity.shards {
-        proposers.spawn(propose(Arc::clone(node), shard));
-        proposers.spawn(heed(Arc::clone(node), shard));
+        tasks.spawn(propose(Arc::clone(node), shard));
+        tasks.spawn(heed(Arc::clone(node), shard));
         let (node, custody) = (Arc::clone(node), Custody { node: Arc::clone(node), id: identity.node, shard });
-        proposers.spawn(async move {
+        tasks.spawn(async move {
             let Err(error) = custody.run().await;
             node.fail(error).await;
         });
     }
-    proposers.spawn(arrange(Arc::clone(node), identity.node));
-    proposers.spawn(compliance::hear(Arc::clone(node)));
-    proposers.spawn(compliance::confirm(Arc::clone(node)));
-    proposers.spawn(transactions::hear(Arc::clone(node)));
-    proposers.spawn(transactions::look_after(Arc::clone(node)));
+    tasks.spawn(arrange(Arc::clone(node), identity.node));
+    tasks.spawn(census::run(Arc::clone(node)));
+    tasks.spawn(compliance::hear(Arc::clone(node)));
+    tasks.spawn(compliance::confirm(Arc::clone(node)));
+    tasks.spawn(transactions::hear(Arc::clone(node)));
+    tasks.spawn(transactions::look_after(Arc::clone(node)));
     let settling = async {
         if !identity.founders.is_empty() {
             founding::found(node, &identity).await?;

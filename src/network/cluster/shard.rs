@@ -6,6 +6,7 @@ use tokio::sync::RwLock;
 use tokio::time::Instant;
 
 use crate::network::cluster::request::Outline;
+use crate::network::raft::NodeId;
 use crate::network::raft::machine::Ledger;
 use crate::sync::plain::Mutex;
 
@@ -19,11 +20,13 @@ pub(crate) struct Shard {
     pub(crate) heard: Mutex<Option<Outline>>,
     /// When a leader last spoke to the replica here.
     pub(crate) led_at: Mutex<Option<Instant>>,
+    /// As of the last [census](crate::network::cluster::census).
+    pub(crate) in_sync: Mutex<Vec<NodeId>>,
 }
 
 impl Shard {
     pub(crate) fn new(ledger: Arc<Ledger>) -> Self {
-        let (gate, heard, led_at) = Default::default();
-        Self { ledger, gate, heard, led_at }
+        let (gate, heard, led_at, in_sync) = Default::default();
+        Self { ledger, gate, heard, led_at, in_sync }
     }
 }

@@ -69,6 +69,9 @@ pub struct ShardStatus {
     pub applied: u64,
     /// The last that each of the others has, by their ids. Only the leader knows: elsewhere there is nothing.
     pub reached: BTreeMap<u64, u64>,
+    /// Those that answer this node, have the records, and have done all that was decided a second before they were asked.
+    /// They are asked once a second. A voter that is missing here is down, cut off, or catching up.
+    pub in_sync: Vec<u64>,
 }
 
 impl ClusterStatus {
@@ -107,6 +110,7 @@ impl ClusterStatus {
                 voters,
                 learners,
                 preferred: node.shard(0).ledger.voters_for(shard),
+                in_sync: node.in_sync(shard),
                 is_local: node.is_complete(shard),
                 last: metrics.last_log_index.unwrap_or(0),
                 applied: metrics.last_applied.map_or(0, |applied| applied.index),

@@ -107,7 +107,7 @@ impl Leaders {
             Some(nodes) => nodes.leadership(nodes.shard_of(place)),
             None => {
                 let epoch = self.tell_epoch(place, client);
-                Leadership { leader: Some(NODE_ID), epoch, replicas: vec![NODE_ID] }
+                Leadership { leader: Some(NODE_ID), epoch, replicas: vec![NODE_ID], in_sync: vec![NODE_ID] }
             }
         }
     }

@@ -181,13 +181,13 @@ fn nameless() -> MetadataResponseTopic<'static> {
 fn found(session: &Session, name: &TopicName, entry: &Entry) -> MetadataResponseTopic<'static> {
     let partitions = partition_indices(entry).map(|partition_index| {
         let place = (entry.id, partition_index.cast_unsigned());
-        let Leadership { leader, epoch, replicas } = session.leaders().tell(place, session.client_id());
+        let Leadership { leader, epoch, replicas, in_sync } = session.leaders().tell(place, session.client_id());
         MetadataResponsePartition {
             error_code: if leader.is_some() { error_code::NONE } else { error_code::LEADER_NOT_AVAILABLE },
             partition_index,
             leader_id: leader.unwrap_or(-1),
             leader_epoch: epoch,
-            isr_nodes: replicas.clone(),
+            isr_nodes: in_sync,
             replica_nodes: replicas,
             ..Default::default()
         }

@@ -64,6 +64,8 @@ pub(crate) struct Leadership {
     /// Of that leader.
     pub(crate) epoch: i32,
     pub(crate) replicas: Vec<i32>,
+    /// Those of them that are up and not behind.
+    pub(crate) in_sync: Vec<i32>,
 }
 
 /// What is attached to a broker that is a node of a cluster, for its ports to find.

@@ -1,0 +1,92 @@
+//! Which replicas are in sync: each node asks all others once a second how far they are.
+//!
+//! It is for people and their tools; nothing is decided by it. As in Kafka a replica is in sync by time, not by a number of
+//! records: it has done all that anybody had done at the census before.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::network::cluster::node::Node;
+use crate::network::cluster::request::{Applied, Request};
+use crate::network::peer::Lane;
+use crate::network::raft::{NodeId, ShardId};
+
+/// Between two of them, and for a member to answer.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Takes one after the other, as long as the node runs.
+pub(crate) async fn run(node: Arc<Node>) {
+    let mut marks = vec![Mark::default(); node.rafts().len()];
+    loop {
+        let answers = ask_all(&node).await;
+        for (shard, mark) in node.shard_ids().zip(&mut marks) {
+            let applied = answers.iter().filter_map(|(id, applied)| Some((*id, *applied.get(&shard)?))).collect();
+            let in_sync = mark.judge(&applied, node.leader_of(shard));
+            *node.shard(shard).in_sync.lock() = in_sync;
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+async fn ask_all(node: &Arc<Node>) -> Vec<(NodeId, Applied)> {
+    let mut asking = JoinSet::new();
+    for (id, member) in node.members() {
+        let node = Arc::clone(node);
+        asking.spawn(async move {
+            let applied = match node.is(id) {
+                true => node.applied(id),
+                false => node.ask(&member.address, Lane::Control, &Request::Applied(id), INTERVAL).await?,
+            };
+            Some((id, applied))
+        });
+    }
+    asking.join_all().await.into_iter().flatten().collect()
+}
+
+impl Node {
+    /// How far the shards are that this node serves, if it is the one that is meant.
+    pub(crate) fn applied(&self, id: NodeId) -> Applied {
+        let takes_part = self.is(id) && self.failure().is_none();
+        let served = self.shard_ids().filter(|shard| takes_part && self.is_complete(*shard));
+        served.map(|shard| (shard, self.shard(shard).ledger.applied().index())).collect()
+    }
+
+    /// Who was in sync at the last census.
+    pub(crate) fn in_sync(&self, shard: ShardId) -> Vec<NodeId> {
+        self.shard(shard).in_sync.lock().clone()
+    }
+}
+
+/// How far a shard was when its leader last answered. Without that one, all who answer may be behind.
+#[derive(Clone, Default)]
+struct Mark(Option<u64>);
+
+impl Mark {
+    /// Says who has come so far, and moves on.
+    fn judge(&mut self, applied: &BTreeMap<NodeId, u64>, leader: Option<NodeId>) -> Vec<NodeId> {
+        let is_led = leader.is_some_and(|leader| applied.contains_key(&leader));
+        let furthest = applied.values().copied().max().filter(|_| is_led);
+        let Some(mark) = self.0.or(furthest) else { return Vec::new() };
+        self.0 = self.0.max(furthest);
+        applied.iter().filter(|(_, applied)| **applied >= mark).map(|(id, _)| *id).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replica_is_in_sync_that_is_as_far_as_any_was_the_time_before() {
+        let mut mark = Mark::default();
+        let mut judge = |applied: &[(NodeId, u64)]| mark.judge(&applied.iter().copied().collect(), Some(1));
+        assert!(judge(&[(3, 5)]).is_empty(), "one that has just started does not know how far the others are");
+        assert_eq!(judge(&[(1, 100), (2, 100), (3, 5)]), [1, 2]);
+        assert_eq!(judge(&[(1, 900), (2, 100), (3, 99)]), [1, 2]);
+        assert_eq!(judge(&[(2, 899), (3, 900)]), [3]);
+    }
+}
