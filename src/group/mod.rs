@@ -370,21 +370,20 @@ impl Caretaker {
 impl Chore for Caretaker {
     /// A group with members that has not committed in a partition needs it from where it began.
     fn passed(&self) -> BTreeMap<TopicIdPartition, Offset> {
+        // In this order: who makes its first commit meanwhile is among the ones or the others.
+        let (live, mut uncommitted) = (self.state.lock().all_live(), Vec::new());
+        for (name, group) in live {
+            let begun = group.begun().into_iter();
+            uncommitted.extend(begun.filter(|((topic, at), _)| self.offsets.committed(&name, *topic, *at).is_none()));
+        }
         let mut passed = self.offsets.passed();
+        for (place, begun) in uncommitted {
+            passed.entry(place).and_modify(|least| *least = begun.min(*least));
+        }
         // The table is ahead of what is decided: the input of an atomic batch must not go before its output is there.
         let journal = self.offsets.journal();
         if journal.log().is_replica() && journal.sync_to(journal.end()).is_err() {
             return BTreeMap::new();
-        }
-        let live = self.state.lock().all_live();
-        for (name, group) in live {
-            for ((topic, partition), begun) in group.begun() {
-                if let Some(least) = passed.get_mut(&(topic, partition))
-                    && self.offsets.committed(&name, topic, partition).is_none()
-                {
-                    *least = (*least).min(begun);
-                }
-            }
         }
         passed
     }
