@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::error::{Error, Result};
-use crate::fs::Fs;
+use crate::fs::{File, Fs};
 use crate::sync::plain::Mutex;
 use crate::types::TopicPartition;
 
@@ -31,6 +31,7 @@ impl Quarantine {
         if self.copied.lock().contains(name) {
             return;
         }
+        // One from an earlier session stays: then the damage was fresher.
         if self.copy(fs, path, &name.to_string_lossy()).is_ok() {
             self.copied.lock().insert(name.to_owned());
         }
@@ -39,36 +40,64 @@ impl Quarantine {
     /// Puts some files of a directory aside, and removes them there.
     ///
     /// # Errors
-    /// [`Error::Io`].
+    /// [`Error::Io`]: a file of which there is no whole copy stays where it is.
     pub(crate) fn take_out(&self, fs: &dyn Fs, dir: &Path, is_meant: impl Fn(&str) -> bool) -> Result<()> {
         let names = fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
-        for path in names.iter().filter(|name| is_meant(name)).map(|name| dir.join(name)) {
-            self.put_aside(fs, &path);
+        for name in names.iter().filter(|name| is_meant(name)) {
+            let (path, mut free) = (dir.join(name), name.clone());
+            while !self.copy(fs, &path, &free).map_err(|e| Error::io("copy into the quarantine", &path, e))? {
+                free = format!("{name}.{:x}", fs.random());
+            }
             fs.remove(&path).map_err(|e| Error::io("remove", &path, e))?;
         }
         fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e))
     }
 
-    fn copy(&self, fs: &dyn Fs, path: &Path, name: &str) -> io::Result<()> {
-        const PIECE: usize = 1 << 20;
-        let from = fs.open_read(path)?;
+    /// Whether it has: not where a copy has that name already.
+    fn copy(&self, fs: &dyn Fs, path: &Path, name: &str) -> io::Result<bool> {
+        let (from, copy) = (fs.open_read(path)?, self.dir.join(format!("{}-{name}", self.partition)));
         fs.create_dir(&self.dir)?;
-        let to = match fs.create(&self.dir.join(format!("{}-{name}", self.partition))) {
-            // From an earlier session, when the damage was fresher.
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(()),
+        let to = match fs.create(&copy) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(false),
             created => created?,
         };
-        let (mut piece, mut at) = (vec![0; PIECE], 0);
-        loop {
-            let read = from.read_at(&mut piece, at)?;
-            if read == 0 {
-                break;
-            }
-            to.write_at(&piece[..read], at)?;
-            at += read as u64;
-        }
-        to.sync_data()?;
+        // Half a copy would pass for one.
+        pour(&*from, &*to).inspect_err(|_| _ = fs.remove(&copy))?;
         fs.sync_dir(&self.dir)?;
-        self.dir.parent().map_or(Ok(()), |home| fs.sync_dir(home))
+        self.dir.parent().map_or(Ok(()), |home| fs.sync_dir(home)).map(|()| true)
+    }
+}
+
+fn pour(from: &dyn File, to: &dyn File) -> io::Result<()> {
+    const PIECE: usize = 1 << 20;
+    let (mut piece, mut at) = (vec![0; PIECE], 0);
+    while let read @ 1.. = from.read_at(&mut piece, at)? {
+        to.write_at(&piece[..read], at)?;
+        at += read as u64;
+    }
+    to.sync_data()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fs::Simulated;
+    use crate::types::TopicName;
+
+    #[test]
+    fn nothing_is_taken_out_of_which_there_is_no_copy() {
+        let (disk, dir) = (Simulated::memory(), Path::new("/orders"));
+        let partition = TopicPartition { topic: TopicName::new("orders").expect("a name"), partition: 0 };
+        let quarantine = Quarantine::new("/quarantine".into(), partition);
+        disk.create_dir(dir).expect("made");
+        for bytes in [b"old", b"new"] {
+            disk.create(&dir.join("0.log")).and_then(|file| file.write_at(bytes, 0)).expect("written");
+            disk.set_capacity(0);
+            quarantine.take_out(&disk, dir, |_| true).expect_err("there is no room");
+            disk.set_capacity(u64::MAX);
+            quarantine.take_out(&disk, dir, |_| true).expect("taken out");
+        }
+        let kept: Vec<_> = disk.files().iter().map(|path| disk.read_file(path).expect("there")).collect();
+        assert_eq!(kept, [b"old", b"new"]);
     }
 }
