@@ -386,6 +386,22 @@ impl GroupHandle {
         self.set(&targets, note)
     }
 
+    /// After the ends of logs were lost: has the group go on there where it was further, and a queue forget what it has done
+    /// beyond its commits. New records come to those offsets, and would be passed over.
+    ///
+    /// # Errors
+    /// As [`set_offsets`](Self::set_offsets).
+    #[cfg(feature = "network")]
+    pub(crate) fn rewind_to_ends(&self) -> Result<()> {
+        let offsets = self.offsets()?;
+        if let Some(queues) = table_if_any(&self.broker, &self.name)? {
+            let places: Vec<_> = offsets.iter().map(|at| self.place(&at.partition)).collect::<Result<_>>()?;
+            queues.journal().sync_to(queues.begin_anew(&self.name, &places)?)?;
+        }
+        let mut beyond = offsets.into_iter().filter(|at| at.offset > at.log.end);
+        beyond.try_for_each(|at| self.set_offsets(&[(at.partition, at.log.end)], &at.metadata))
+    }
+
     fn set(&self, targets: &[Target], metadata: &str) -> Result<()> {
         check_name("group name", &self.name)?;
         // An offset is never safer than the records it speaks of.

@@ -363,7 +363,9 @@ impl Housekeeper {
             if !config.cleanup_policy.compacts() || partition.log().remote().is_some() {
                 continue;
             }
-            match partition.log().compact(&Compaction::of(&config, self.compaction_memory), now) {
+            let keeps_tombstones = partition.replicated().is_some_and(|its| !its.by.are_all_in_sync(its.shard));
+            let policy = Compaction { keeps_tombstones, ..Compaction::of(&config, self.compaction_memory) };
+            match partition.log().compact(&policy, now) {
                 Ok(compacted) => kept.count_compacted(&compacted.unwrap_or_default()),
                 Err(error) => _ = failed.get_or_insert(error),
             }

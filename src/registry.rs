@@ -191,7 +191,7 @@ impl Registry {
     /// that this one did not know of. What was done before is not done again.
     ///
     /// # Errors
-    /// [`Error::TopicExists`], also of another topic with the same id; [`Error::InvalidConfig`],
+    /// [`Error::TopicExists`], also of another topic with the same id;
     /// [`Error::UnknownTopic`], [`Error::TopicDeleted`]; and where this host could not do it,
     /// [`Error::Io`], [`Error::StorageFull`], [`Error::Closed`].
     #[cfg(feature = "network")]
@@ -199,7 +199,6 @@ impl Registry {
         let listed = |name| self.home.meta.find(name).map(|entry| entry.id);
         match change {
             Change::Create { name, id, config } => {
-                config.check()?;
                 let mut topics = self.topics.lock();
                 match listed(name) {
                     Some(there) if there == *id => return Ok(true),
@@ -215,7 +214,6 @@ impl Registry {
             }
             Change::Delete { name, id } if listed(name) == Some(*id) => self.delete_here(name).map(|()| true),
             Change::Alter { name, id, before, after } if listed(name) == Some(*id) => {
-                after.check().and_then(|()| after.check_after(before, name))?;
                 self.topic(name, Want::Open, before)?.alter_from(before, Arc::clone(after))
             }
             Change::Delete { name, .. } => Err(Error::UnknownTopic { topic: name.to_string() }),
@@ -271,9 +269,11 @@ impl Registry {
     /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], and why the topic cannot be opened.
     #[cfg(feature = "network")]
     pub(crate) fn partition(&self, (id, partition): Place) -> Result<Arc<Partition>> {
-        let name = self.home.meta.name_of(id).ok_or_else(|| Error::UnknownTopic { topic: id.to_string() })?;
+        let unknown = || Error::UnknownTopic { topic: id.to_string() };
+        let name = self.home.meta.name_of(id).ok_or_else(unknown)?;
         let topic = self.topic(&name, Want::Open, &TopicConfig::default())?;
-        topic.partition(partition).cloned()
+        // The name may be another's by now.
+        if topic.id() == id { topic.partition(partition).cloned() } else { Err(unknown()) }
     }
 
     /// The topic that a producer or consumer asks for by name, made where it is not there and the policy says so.

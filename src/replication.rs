@@ -56,6 +56,11 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
         false
     }
 
+    /// Whether every replica of a shard has all that was decided until a moment ago.
+    fn are_all_in_sync(&self, _shard: u32) -> bool {
+        false
+    }
+
     /// Whether most hosts are in touch with this one: else nothing is decided that somebody asks for here.
     fn has_majority(&self) -> bool {
         true

@@ -47,6 +47,8 @@ pub(crate) struct Compaction {
     pub(crate) min_lag: Duration,
     /// How long a tombstone stays after the first compaction that met it.
     pub(crate) delete_retention: Duration,
+    /// None goes, whatever its date: a replica that is behind may have the value, and would never hear of its end.
+    pub(crate) keeps_tombstones: bool,
     /// For the keys of one pass, in bytes.
     pub(crate) memory_bytes: usize,
 }
@@ -58,6 +60,7 @@ impl Compaction {
             min_dirty_percent: config.min_dirty_percent,
             min_lag: config.min_compaction_lag,
             delete_retention: config.delete_retention,
+            keeps_tombstones: false,
             memory_bytes,
         }
     }
@@ -318,6 +321,11 @@ impl Run<'_> {
         Ok(latest > Timestamp(self.now.0.saturating_sub(lag)))
     }
 
+    /// Tombstones of this date and before may go.
+    fn due_date(&self) -> Timestamp {
+        if self.policy.keeps_tombstones { Timestamp(i64::MIN) } else { self.now }
+    }
+
     fn is_due(&self, sources: &[Source]) -> bool {
         let bytes = |dirty: bool| -> u64 {
             sources.iter().filter(|source| source.is_dirty() == dirty).map(|source| source.known.bytes).sum()
@@ -327,7 +335,7 @@ impl Run<'_> {
         // The log's last record stays. If that is a tombstone it would be due for ever, so its segment waits for more.
         let end = self.log.end();
         dirty > 0 && dirty.saturating_mul(100) >= percent.saturating_mul(dirty + clean)
-            || sources.iter().any(|source| source.tombstones_go() <= self.now && source.offsets.end < end)
+            || sources.iter().any(|source| source.tombstones_go() <= self.due_date() && source.offsets.end < end)
     }
 
     fn all_passes(&mut self, mut sources: Vec<Source>) -> Result<()> {
@@ -466,7 +474,7 @@ impl Run<'_> {
             last: &lesson.last,
             known_to: lesson.known_to,
             producers,
-            now: self.now,
+            now: self.due_date(),
             date: Some(Timestamp(self.now.0.saturating_add(retention))),
             last_of_all: self.log.end().saturating_sub(1),
         };
@@ -505,7 +513,7 @@ impl Run<'_> {
         if source.is_dirty() {
             return Ok(true);
         }
-        if judge.last.is_empty() && source.tombstones_go() > self.now {
+        if judge.last.is_empty() && source.tombstones_go() > self.due_date() {
             return Ok(false);
         }
         let mut scratch = Scratch::default();

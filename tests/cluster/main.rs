@@ -5,6 +5,7 @@
 mod random;
 #[path = "../crash/report.rs"]
 mod report;
+mod links;
 mod simulation;
 
 mod acks;
@@ -16,6 +17,7 @@ mod repair;
 mod rules;
 #[cfg(unix)]
 mod processes;
+mod transport;
 mod visitors;
 
 use std::collections::BTreeSet;

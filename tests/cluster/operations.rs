@@ -12,13 +12,10 @@ use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::inspect::Directory;
 use headwater::{Broker, Cluster, ClusterStatus, Error, Record, Unready};
 
+use crate::placement::status;
 use crate::{addresses, numbers, open, sent, until};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
-
-fn status(node: &Broker) -> ClusterStatus {
-    node.cluster().expect("a cluster").status()
-}
 
 fn open_at(name: &str, address: &str, seeds: &[String], dir: &Path) -> Broker {
     let cluster = Cluster::new(name, address).seeds(seeds).bootstrap_expect(seeds.len() as u32).insecure();
@@ -281,4 +278,23 @@ fn a_members_directory_is_opened_as_a_node_or_read_without_a_broker() {
     assert_eq!((report.records, report.damaged), (10, 0));
     let node = open_at("a", &seeds[0], &seeds, dir.path());
     assert_eq!(numbers(&node, "orders", 10), (0..10).collect::<Vec<_>>());
+}
+
+/// A file takes its room for as long as it is mapped.
+#[test]
+#[cfg(target_os = "linux")]
+fn every_shard_lets_go_of_the_files_of_a_deleted_topic() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let cluster = Cluster::new("a", "127.0.0.1:0").insecure();
+    let node = Broker::builder().data_dir(dir.path()).min_free_bytes(0).cluster(cluster).open().expect("a node");
+    let orders = node.topic("orders").partitions(2).create().expect("made");
+    for partition in 0..2 {
+        orders.producer().expect("a producer").send(Record::new("paid").partition(partition)).expect("sent");
+    }
+    let id = orders.id().to_string();
+    let is_mapped = || std::fs::read_to_string("/proc/self/maps").expect("Linux has it").contains(&id);
+    assert!(is_mapped());
+    drop(orders);
+    node.delete_topic("orders").expect("deleted");
+    until("its files to go", || !is_mapped());
 }

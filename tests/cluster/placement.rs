@@ -2,9 +2,11 @@
 //! reads can tell.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::fs::{Fs, Simulated};
 use headwater::{Broker, Cluster, ClusterStatus, Record, Start, Topic, Unready};
 
@@ -25,7 +27,7 @@ pub(crate) fn is_placed(status: &ClusterStatus) -> bool {
     })
 }
 
-fn status(node: &Broker) -> ClusterStatus {
+pub(crate) fn status(node: &Broker) -> ClusterStatus {
     node.cluster().expect("a cluster").status()
 }
 
@@ -251,12 +253,24 @@ fn one_that_goes_on_alone_has_its_own_shards_and_the_others_are_empty() {
     nodes.extend((1..5).map(|at| machines.open(at)));
     until_spread(&nodes);
     let (lost, remote) = (status(&nodes[0]).cluster.expect("it has one"), machines.remote(0, &orders(&nodes[0])));
+    // A group and a queue are further there than this node has ever been.
+    nodes[0].group("mailers").reset(Start::Latest, ["orders"]).expect("set");
+    orders(&nodes[0]).producer().expect("a producer").send(Record::new("lost").partition(remote)).expect("sent");
+    nodes[0].group("billing").reset(Start::Latest, ["orders"]).expect("set");
+    let work = |node: &Broker, jobs| {
+        let mailers = node.queue("mailers").topic("orders").build().expect("a queue");
+        (0..jobs).for_each(|_| mailers.take(PATIENCE).expect("taken").expect("a job").ack().expect("done"));
+    };
+    work(&nodes[0], 1);
     drop(nodes);
     let left = machines.open_as(0, machines.cluster(0).recover_alone(lost));
     let topic = orders(&left);
     send(&topic, 100..101);
     assert!(topic.offsets(remote).expect("told").start > 0);
     assert_eq!((0..SHARDS).filter(|partition| topic.offsets(*partition).expect("told").start == 0).count(), 4);
+    let billing = left.consumer("billing", Start::Earliest).topics(["orders"]).build().expect("a member");
+    Reader(billing, [100; SHARDS as usize]).read_to(101);
+    work(&left, SHARDS);
 }
 
 /// A node with 1.8 MB, and one that has just joined it and takes twelve seconds for them.
@@ -313,4 +327,73 @@ fn a_node_without_a_vote_notices_that_it_is_alone_and_that_it_was_removed() {
     let learner = status(&nodes[0]).shards[0].learners[0];
     nodes.retain(|node| status(node).node == Some(learner));
     until("it to say so", || nodes[0].unready().expect("told") == [Unready::NoMajority]);
+}
+
+/// It asked for the records for ever.
+#[test]
+fn a_node_joins_by_a_checkpoint_that_has_a_topic_which_was_deleted_since() {
+    let machines = Machines::new();
+    let mut nodes = machines.open_all(1);
+    send(&orders(&nodes[0]), 0..3);
+    machines.until_checkpointed(0, &nodes[0]);
+    std::thread::sleep(Duration::from_secs(1)); // Until it makes no more of them.
+    nodes[0].delete_topic("orders").expect("deleted");
+    nodes.push(machines.open(1));
+    until_spread(&nodes);
+    nodes[1].topic("orders").open().expect_err("it is gone");
+}
+
+/// It founded a second cluster, and acked records that nobody else had.
+#[test]
+fn the_only_founder_joins_after_it_has_lost_its_disk() {
+    let mut machines = Machines::new();
+    let mut nodes = machines.open_all(3);
+    send(&orders(&nodes[1]), 0..3);
+    nodes.remove(0).close(PATIENCE).expect("closed");
+    machines.disks[0] = Simulated::memory();
+    nodes.push(machines.open(0));
+    until("it to have a place", || status(&nodes[2]).cluster.is_some());
+    assert_eq!(status(&nodes[2]).cluster, status(&nodes[0]).cluster);
+    until_spread(&nodes);
+    Reader::new(&nodes[2]).read_to(3);
+}
+
+/// The engine kept all of it in memory.
+#[test]
+fn a_replica_that_cannot_apply_takes_only_so_much_and_is_not_in_sync() {
+    const MIB_SENT: u64 = 40;
+    let machines = Machines::new();
+    let open = |at| machines.open_as(at, machines.cluster(at).shards(1).log_segment_bytes(16 << 20));
+    let nodes: Vec<_> = (0..3).map(open).collect();
+    until_spread(&nodes);
+    let topic = nodes[0].topic("orders").create().expect("made");
+    let is_stuck = Arc::new(AtomicBool::new(true));
+    let theirs = Arc::clone(&is_stuck);
+    machines.disks[2].on_operation(move |_, operation| {
+        until("the disk", || !operation.path.starts_with("/data/topics") || !theirs.load(Ordering::Relaxed));
+    });
+    let mut producer = topic.producer().expect("a producer");
+    (0..MIB_SENT).for_each(|_| _ = producer.send(Record::new(&vec![7; 1000 << 10])).expect("sent"));
+    until("it to be missed", || status(&nodes[0]).shards[0].in_sync.len() == 2);
+    let stuck = status(&nodes[2]).shards.remove(0);
+    is_stuck.store(false, Ordering::Relaxed);
+    assert!(stuck.last - stuck.applied < MIB_SENT / 2, "{stuck:?}");
+    until_spread(&nodes);
+}
+
+#[test]
+fn a_node_whose_sync_fails_takes_no_part_until_it_is_opened_again() {
+    let mut machines = Machines::new();
+    machines.disks[1] = Simulated::new(1);
+    let mut nodes = machines.open_all(3);
+    let topic = orders(&nodes[0]);
+    send(&topic, 0..1);
+    machines.disks[1].fail(Fault::forever(FaultKind::Eio).only(OpKind::SyncData));
+    send(&topic, 1..2);
+    until("it to give up", || status(&nodes[1]).failure.is_some());
+    machines.disks[1].heal();
+    send(&topic, 2..3);
+    until("it to be missed", || status(&nodes[0]).shards.iter().all(|shard| shard.in_sync.len() == 2));
+    drop(nodes.remove(1));
+    Reader::new(&machines.open(1)).read_to(3);
 }

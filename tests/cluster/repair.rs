@@ -14,6 +14,7 @@ use headwater::{
     memory,
 };
 
+use crate::placement::status;
 use crate::{addresses, until};
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -76,13 +77,26 @@ impl Three {
         self.orders(at).consumer(Start::Earliest).build().expect("a reader")
     }
 
-    /// Sends records, each with a key of its own, and waits until all have them.
+    /// Sends records, each with a key of its own, and waits until all that run have them.
     fn send(&self, offsets: std::ops::Range<u64>) {
         let mut producer = self.orders(0).producer().expect("a producer");
         for offset in offsets.clone() {
             producer.send(Record::new(&value(offset)).key(&offset.to_be_bytes())).expect("sent");
         }
-        until("all to have them", || (0..3).all(|at| self.orders(at).offsets(0).expect("there").end == offsets.end));
+        let has = |at: usize| self.nodes[at].is_none() || self.orders(at).offsets(0).expect("there").end == offsets.end;
+        until("all to have them", || (0..3).all(has));
+    }
+
+    /// Has some nodes compact, a day later. Whether one of them keeps a tombstone.
+    fn has_tombstone_after_compaction(&self, nodes: &[usize]) -> bool {
+        self.clock.advance(Duration::from_secs(25 * 3600));
+        let keeps = |at: &&usize| {
+            let mut reader = self.reader(**at);
+            self.node(**at).housekeep().expect("compacted");
+            let next = || Some(reader.poll(Duration::ZERO).expect("polled")?.iter().any(|one| one.value().is_empty()));
+            std::iter::from_fn(next).any(|is_there| is_there)
+        };
+        nodes.iter().filter(keeps).count() > 0
     }
 
     /// The segment of a node that has these bytes, and where.
@@ -229,11 +243,7 @@ fn a_deleted_key_does_not_come_back_where_replicas_have_compacted_differently() 
     three.send(RECORDS + 1..100);
     (0..3).for_each(|at| three.open(at, |cluster| cluster));
     // Two let go of the value, and then of its tombstone. The third has the value, and loses the tombstone.
-    for at in [0, 1, 0, 1] {
-        three.orders(at);
-        three.node(at).housekeep().expect("compacted");
-        three.clock.advance(Duration::from_secs(25 * 3600));
-    }
+    until("the tombstone to go", || !three.has_tombstone_after_compaction(&[0, 1]));
     let (_open, mut alerts) = (three.orders(2), three.node(2).alerts().expect("ours"));
     let (path, position) = three.find(2, &value(RECORDS - 1));
     three.disks[2].corrupt(path, |bytes| bytes[position..position + 4096].fill(0)).expect("there");
@@ -242,6 +252,20 @@ fn a_deleted_key_does_not_come_back_where_replicas_have_compacted_differently() 
     until_repaired(&mut alerts);
     let kept = (0..100).filter(|offset| ![5, RECORDS].contains(offset));
     assert_eq!(read(&mut three.reader(2), 100), Vec::from_iter(kept));
+}
+
+/// It would go on from its end, never hear of the deletion, and keep the value for ever.
+#[test]
+fn a_tombstone_stays_while_a_replica_is_away() {
+    let mut three = Three::new(CleanupPolicy::Compact);
+    three.close(2);
+    three.orders(0).producer().expect("a producer").send(Record::tombstone(&5_u64.to_be_bytes())).expect("sent");
+    three.send(RECORDS + 1..100);
+    three.open(0, |cluster| cluster);
+    until("a census", || status(three.node(0)).shards.iter().filter(|shard| shard.in_sync == [1, 2]).count() == 2);
+    (0..3).for_each(|_| assert!(three.has_tombstone_after_compaction(&[0])));
+    three.open(2, |cluster| cluster);
+    until("the tombstone to go", || !three.has_tombstone_after_compaction(&[0]));
 }
 
 #[test]

@@ -1,9 +1,11 @@
 //! What a node answers the others.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use bytes::Bytes;
-use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
+use openraft::raft::AppendEntriesRequest;
+use tokio::sync::RwLockReadGuard;
+use tokio::time::timeout;
 
 use crate::error::{Error, Result};
 use crate::group::errand::Refused;
@@ -12,8 +14,9 @@ use crate::log::writer::Appending;
 use crate::network::cluster::identity::Identity;
 use crate::network::cluster::node::Node;
 use crate::network::cluster::request::{
-    Batch, Charter, Fault, Greeting, Outline, Replica, Request, TRY, decode, encode,
+    Batch, Charter, Fault, Greeting, HAUL, Installed, Outline, Replica, Request, TRY, decode, encode,
 };
+use crate::network::cluster::shipment::Piece;
 use crate::network::peer::Lane;
 use crate::network::peer::net::BoxFuture;
 use crate::network::raft::checkpoint::Checkpoint;
@@ -21,10 +24,13 @@ use crate::network::raft::command::{Item, RawPlace, place, raw};
 use crate::network::raft::machine::{Supplier, snapshot};
 use crate::network::raft::runtime::blocking;
 use crate::network::raft::store::REQUEST_BYTES;
-use crate::network::raft::{NodeId, Raft, Types, Vote};
+use crate::network::raft::{Raft, ShardId, Types, Vote};
 use crate::partition::Partition;
 use crate::replication::Place;
 use crate::types::{Offset, Timestamp};
+
+/// How long entries wait for a replica that has too much to apply. They take room on a connection that other shards need.
+const BACKLOG_WAIT: Duration = Duration::from_secs(1);
 
 impl Node {
     /// Answers another node, or a visitor.
@@ -36,16 +42,21 @@ impl Node {
         }
         match request {
             // Who is not ready has no answer: it is as if it were not there.
-            Request::Append(replica, request) => self.follow(replica, request).await.unwrap_or_default(),
+            Request::Append { replica, request, has_majority } => {
+                self.follow(replica, request, has_majority).await.unwrap_or_default()
+            }
             Request::Vote(replica, request) => match self.replica(replica) {
                 Some(raft) => encode(&self.vote(raft, replica, request).await),
                 None => Vec::new(),
             },
-            Request::Install { replica, vote, checkpoint, from } => {
-                encode(&self.install(replica, vote, *checkpoint, &from).await.map_err(|error| error.to_string()))
+            Request::Install { replica, vote, piece, from } => {
+                encode(&self.take_piece(replica, vote, piece, &from).await)
             }
             Request::Propose(shard, command) => encode(&self.propose_here(shard, command).await),
-            Request::Fetch { place, from, until } => encode(&blocking(|| self.fetch(place, from, until))),
+            Request::Fetch { place, until, after, .. } if self.was_deleted(place, after) => {
+                encode(&Ok::<_, Fault>([Batch::none_before(until)].as_slice()))
+            }
+            Request::Fetch { place, from, until, .. } => encode(&blocking(|| self.fetch(place, from, until))),
             Request::Refetch { place, from, until } => encode(&blocking(|| self.refetch(place, from, until))),
             Request::Hail(_) => encode(&self.greeting()),
             Request::Found { charter, founders } => encode(&self.take_place(charter, founders)),
@@ -71,7 +82,12 @@ impl Node {
             Request::Inquire(inquiry) => encode(&blocking(|| self.broker().look_into(&inquiry).map_err(Refused::from))),
             Request::Last(shard) => encode(&self.last_decided(shard).await),
             Request::Outline(replica) => encode(&blocking(|| self.describe(replica))),
-            Request::Applied(node) => encode(&self.applied(node)),
+            Request::Applied { node, name, from } => {
+                if !self.is(node) && name == self.config().name {
+                    self.note_missed_by(from);
+                }
+                encode(&self.applied(node))
+            }
             Request::Standing { place, ids, epoch } => encode(&self.standing(place, &ids, epoch).await),
             Request::HasLeft(node) => encode(&self.ledger().is_some_and(|ledger| ledger.members().has_forgotten(node))),
         }
@@ -83,14 +99,35 @@ impl Node {
     }
 
     /// Takes a leader's entries, and answers once they are on the disk (S-1).
-    async fn follow(&self, replica: Replica, request: AppendEntriesRequest<Types>) -> Option<Vec<u8>> {
+    async fn follow(
+        &self,
+        replica: Replica,
+        request: AppendEntriesRequest<Types>,
+        has_majority: bool,
+    ) -> Option<Vec<u8>> {
+        let raft = self.replica(replica)?;
+        if !request.entries.is_empty() {
+            timeout(BACKLOG_WAIT, self.until_backlog_is_short(raft, replica.shard)).await.ok()?;
+        }
         let last = request.entries.last().map(|last| last.log_id).or(request.prev_log_id);
-        let response = self.replica(replica)?.append_entries(request).await;
-        self.note_led(replica.shard);
+        let response = raft.append_entries(request).await;
+        if has_majority {
+            self.note_led(replica.shard);
+        }
         if let Some(last) = last.filter(|_| !seeded_bug!("cluster_log_not_synced")) {
             self.taken_up().wal.until_synced(replica.shard, last.index).await.ok()?;
         }
         Some(encode(&response))
+    }
+
+    /// The engine keeps all that is committed in memory until it is applied, however long that takes.
+    async fn until_backlog_is_short(&self, raft: &Raft, shard: ShardId) {
+        let (old, applied) = (self.taken_up().wal.last_old(shard), self.shard(shard).ledger.applied());
+        if applied.index() < old
+            && let Ok(Some(committed)) = raft.with_raft_state(|state| state.committed).await
+        {
+            applied.until(old.min(committed.index)).await;
+        }
     }
 
     fn describe(&self, replica: Replica) -> Option<Outline> {
@@ -129,6 +166,13 @@ impl Node {
         Ok(Charter { cluster: identity.cluster, shards: identity.shards, node })
     }
 
+    /// Whether a topic that was made by an entry of the first shard is gone. Who asks for its records is yet to hear that,
+    /// and would wait for them for ever.
+    fn was_deleted(&self, at: RawPlace, made_by: u64) -> bool {
+        self.ledger()
+            .is_some_and(|first| first.applied().index() >= made_by && first.catalog().name_of(place(at).0).is_none())
+    }
+
     fn fetch(&self, at: RawPlace, from: Offset, until: Offset) -> Result<Vec<Batch>, Fault> {
         let fetch = || -> Result<Vec<Batch>> {
             let partition = self.registry().partition(place(at))?;
@@ -158,7 +202,7 @@ impl Node {
             }
             // That nothing is left up to there is an answer, too.
             if batches.is_empty() && until <= end {
-                batches.push(Batch { base: until, end: until, max_timestamp: 0, bytes: Bytes::new() });
+                batches.push(Batch::none_before(until));
             }
             Ok(batches)
         };
@@ -171,22 +215,27 @@ impl Node {
         if has_all { Ok(batches) } else { Err(Fault::Refused(format!("the log begins behind offset {from}"))) }
     }
 
-    /// Goes on from where another node was: first the records, then the rest.
-    async fn install(
+    async fn take_piece(&self, replica: Replica, vote: Vote, piece: Piece, from: &str) -> Installed {
+        let raft = self.replica(replica).ok_or("the shard is not here")?;
+        let Some(whole) = self.shard(replica.shard).shipment.lock().take(piece)? else { return Ok(None) };
+        let checkpoint = decode(&whole).ok_or("the checkpoint is none of this release")?;
+        let _writing = self.catch_up_to(replica.shard, &checkpoint, from).await.map_err(|error| error.to_string())?;
+        raft.install_full_snapshot(vote, snapshot(checkpoint)).await.map(Some).map_err(|error| error.to_string())
+    }
+
+    /// Fetches the records that another node's checkpoint speaks of. They are not discarded while what it gives is held.
+    async fn catch_up_to(
         &self,
-        replica: Replica,
-        vote: Vote,
-        checkpoint: Checkpoint,
+        shard: ShardId,
+        checkpoint: &Checkpoint,
         from: &str,
-    ) -> Result<SnapshotResponse<NodeId>> {
-        let not_ready = || Error::Closed { what: "the shard" };
-        let (raft, shard) = (self.replica(replica).ok_or_else(not_ready)?, replica.shard);
+    ) -> Result<RwLockReadGuard<'_, ()>> {
         let ledger = &self.shard(shard).ledger;
-        blocking(|| ledger.list_ahead(&checkpoint))?;
+        blocking(|| ledger.list_ahead(checkpoint))?;
         if shard != 0 {
             self.shard(0).ledger.applied().until(checkpoint.after).await;
         }
-        let _writing = ledger.writing().await;
+        let writing = ledger.writing().await;
         for point in &checkpoint.partitions {
             let at = place(point.place);
             match blocking(|| self.registry().partition(at)) {
@@ -195,16 +244,19 @@ impl Node {
                 partition => self.catch_up(&*partition?, at, point.end, from).await?,
             }
         }
-        let installed = raft.install_full_snapshot(vote, snapshot(checkpoint)).await;
-        installed.map_err(|error| Error::Unsupported { what: error.to_string() })
+        Ok(writing)
     }
 
     /// Takes over the records of a partition that this node misses up to `end`.
     async fn catch_up(&self, partition: &Partition, at: Place, end: Offset, from: &str) -> Result<()> {
-        let at = raw(at);
+        let (at, first) = (raw(at), &self.shard(0).ledger);
         while partition.local_log().end() < end {
-            let request = Request::Fetch { place: at, from: partition.local_log().end(), until: end };
-            let fetched: Option<Result<Vec<Batch>, Fault>> = self.ask(from, Lane::Bulk, &request, TRY).await;
+            // After a start the topic may be younger than any entry that is known.
+            let is_decided = first.catalog().name_of(place(at).0).is_some();
+            let after =
+                first.catalog().horizon().or(is_decided.then(|| first.applied().index() + 1)).unwrap_or(u64::MAX);
+            let request = Request::Fetch { place: at, from: partition.local_log().end(), until: end, after };
+            let fetched: Option<Result<Vec<Batch>, Fault>> = self.ask(from, Lane::Bulk, &request, HAUL).await;
             let batches = fetched.transpose().map_err(|fault| Error::Unsupported { what: fault.to_string() })?;
             let batches = batches.filter(|batches| !batches.is_empty()).ok_or_else(|| self.proposals().late())?;
             self.throttle(batches.iter().map(|batch| batch.bytes.len()).sum()).await;

@@ -1,7 +1,7 @@
 //! Which replicas are in sync: each node asks all others once a second how far they are.
 //!
-//! It is for people and their tools; nothing is decided by it. As in Kafka a replica is in sync by time, not by a number of
-//! records: it has done all that anybody had done at the census before.
+//! It is for people and their tools, and tombstones wait for it; no ack and no election does. As in Kafka a replica is in sync
+//! by time, not by a number of records: it has done all that anybody had done at the census before.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,12 +11,12 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::network::cluster::node::Node;
-use crate::network::cluster::request::{Applied, Request};
+use crate::network::cluster::request::{Applied, Outline, Request};
 use crate::network::peer::Lane;
 use crate::network::raft::{NodeId, ShardId};
 
 /// Between two of them, and for a member to answer.
-const INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Takes one after the other, as long as the node runs.
 pub(crate) async fn run(node: Arc<Node>) {
@@ -26,6 +26,9 @@ pub(crate) async fn run(node: Arc<Node>) {
         for (shard, mark) in node.shard_ids().zip(&mut marks) {
             let applied = answers.iter().filter_map(|(id, applied)| Some((*id, *applied.get(&shard)?))).collect();
             let in_sync = mark.judge(&applied, node.leader_of(shard));
+            let Outline { voters, learners, .. } = node.outline(shard);
+            let are_all_in_sync = !in_sync.is_empty() && voters.iter().chain(&learners).all(|id| in_sync.contains(id));
+            node.proposals().line(shard).set_all_in_sync(are_all_in_sync);
             *node.shard(shard).in_sync.lock() = in_sync;
         }
         sleep(INTERVAL).await;
@@ -37,9 +40,10 @@ async fn ask_all(node: &Arc<Node>) -> Vec<(NodeId, Applied)> {
     for (id, member) in node.members() {
         let node = Arc::clone(node);
         asking.spawn(async move {
+            let request = Request::Applied { node: id, name: member.name, from: node.config().address.clone() };
             let applied = match node.is(id) {
                 true => node.applied(id),
-                false => node.ask(&member.address, Lane::Control, &Request::Applied(id), INTERVAL).await?,
+                false => node.ask(&member.address, Lane::Control, &request, INTERVAL).await?,
             };
             Some((id, applied))
         });

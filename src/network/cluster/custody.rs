@@ -64,8 +64,12 @@ impl Custody {
 
     async fn keep(&self) -> Result<Infallible> {
         let ledger = &self.node.shard(self.shard).ledger;
-        let mut is_discarded = false;
+        let (mut is_discarded, mut topics_seen) = (false, 0);
         loop {
+            let topics = self.node.registry().version();
+            if std::mem::replace(&mut topics_seen, topics) != topics {
+                blocking(|| ledger.forget_deleted());
+            }
             // After a start the placement is an old one: the leader knows better.
             if !self.is_remote() || self.is_wanted() && self.is_taken_in() {
                 ledger.complete_all().await?;

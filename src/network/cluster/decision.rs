@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use openraft::error::ClientWriteError;
 use openraft::raft::AppendEntriesRequest;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::error::Result;
 use crate::network::cluster::node::Node;
-use crate::network::cluster::request::{Fault, Proposed, Request, TRY};
+use crate::network::cluster::request::{Fault, Proposed, Request, TRY, try_with};
 use crate::network::future::unless;
 use crate::network::peer::Lane;
 use crate::network::raft::command::{Command, Decided, Item};
@@ -36,17 +36,13 @@ impl Node {
         while Instant::now() < late {
             let proposed = match self.leader_of(shard) {
                 None => None,
-                Some(leader) if self.is(leader) => Some(self.propose_here(shard, command.clone()).await),
-                Some(leader) => match self.address_of(shard, leader) {
-                    None => None,
-                    Some(address) => {
-                        let request = Request::Propose(shard, command.clone());
-                        // One that is gone may never say so.
-                        let is_other = |other: NodeId| (other != leader).then_some(());
-                        let overtaken = self.shifts().until(|| self.leader_of(shard).and_then(is_other));
-                        unless(overtaken, self.ask(&address, Lane::Bulk, &request, TRY)).await.flatten()
-                    }
-                },
+                Some(leader) => {
+                    // One that is gone, or cut off, may never say so.
+                    let is_other = |other: NodeId| (other != leader).then_some(());
+                    let overtaken = self.shifts().until(|| self.leader_of(shard).and_then(is_other));
+                    let proposing = unless(overtaken, self.propose_to(leader, shard, command.clone()));
+                    timeout_at(late.max(Instant::now() + TRY), proposing).await.ok().flatten().flatten()
+                }
             };
             match proposed {
                 Some(Ok((entry, decided))) => {
@@ -57,6 +53,14 @@ impl Node {
             }
         }
         Err(self.proposals().late())
+    }
+
+    async fn propose_to(&self, leader: NodeId, shard: ShardId, command: Command) -> Option<Proposed> {
+        if self.is(leader) {
+            return Some(self.propose_here(shard, command).await);
+        }
+        let patience = try_with(command.weight());
+        self.ask(&self.address_of(shard, leader)?, Lane::Bulk, &Request::Propose(shard, command), patience).await
     }
 
     /// Tells the replica here that an entry is committed, as its leader will a little later: who has sent waits for it.
@@ -85,6 +89,7 @@ impl Node {
     /// Has this node decide, if it leads.
     pub(crate) async fn propose_here(&self, shard: ShardId, command: Command) -> Proposed {
         let raft = self.rafts().get(shard as usize).ok_or(Fault::NotReady)?;
+        let patience = try_with(command.weight());
         let written = async {
             let written = {
                 let _open = self.shard(shard).gate.read().await; // H-1
@@ -92,7 +97,7 @@ impl Node {
             };
             written.ok()?.await.ok()
         };
-        match timeout(TRY, written).await {
+        match timeout(patience, written).await {
             Ok(Some(Ok(written))) => Ok((written.log_id, written.data)),
             Ok(Some(Err(ClientWriteError::ForwardToLeader(forward)))) => Err(Fault::NotLeader(forward.leader_id)),
             Ok(Some(Err(ClientWriteError::ChangeMembershipError(_))) | None) | Err(_) => Err(Fault::NotReady),

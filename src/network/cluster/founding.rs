@@ -3,6 +3,7 @@
 //! - N-1: a cluster is founded once, by the first of the seeds, as many as all were told to expect, and only while none
 //!   of them has a place. The one whose name comes first writes the charter, and nobody takes two.
 //! - N-2: whoever has no place, and meets a member, joins. So a node that has lost its disk can join, and never found.
+//!   One that would found alone first listens whether members come to look for it.
 //! - N-3: all founders know each other, and each sees to it that the others have their places, also one that has lost
 //!   its disk since. That ends with the first vote that one of the others has given: who has forgotten its own could give
 //!   it twice, and an empty log answer for what was there.
@@ -14,6 +15,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 use crate::error::Result;
+use crate::network::cluster::census;
 use crate::network::cluster::identity::Identity;
 use crate::network::cluster::node::Node;
 use crate::network::cluster::request::{Charter, Fault, Greeting, Request};
@@ -35,7 +37,10 @@ const BEGIN_MAX: Duration = Duration::from_secs(5);
 pub(crate) async fn settle(node: &Node) -> Result<Identity> {
     let Cluster { name, address, expect, .. } = node.config();
     let founders = node.config().founders();
-    let attempt = node.draw() as u64;
+    let (attempt, mut has_met_a_member) = (node.draw() as u64, false);
+    if founders == [address.clone()] && !node.config().is_address_new {
+        tokio::time::sleep(2 * census::INTERVAL).await; // N-2
+    }
     loop {
         let (mut new, mut refusal) = (Vec::new(), None);
         if founders.contains(address) {
@@ -44,6 +49,7 @@ pub(crate) async fn settle(node: &Node) -> Result<Identity> {
         for seed in node.seeds() {
             let Some(greeting) = greet(node, &seed).await else { continue };
             if greeting.cluster.is_some() {
+                has_met_a_member = true;
                 match join(node, &seed, attempt).await {
                     Some(Ok(charter)) => {
                         // The others may have some.
@@ -66,7 +72,7 @@ pub(crate) async fn settle(node: &Node) -> Result<Identity> {
         let namesakes = new.windows(2).find(|pair| pair[0].0 == pair[1].0);
         if let Some([(name, one), (_, other)]) = namesakes {
             refusal = Some(format!("{one} and {other} are both named {name:?}: give one of them another name"));
-        } else if new.len() == *expect as usize && new[0].0 == *name {
+        } else if !has_met_a_member && new.len() == *expect as usize && new[0].0 == *name {
             let (cluster, shards) = (node.draw(), node.config().shards_for(new.len()));
             let charter = Charter { cluster, shards, node: 1 };
             return node.accept(Identity { founders: new, ..Identity::new(charter) });

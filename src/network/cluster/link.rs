@@ -1,6 +1,7 @@
 //! How the replicas of a shard reach each other: openraft's requests over the nodes' connections.
 
 use std::future::Future;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +14,10 @@ use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::network::cluster::request::{Replica, Request, decode, encode};
+use crate::network::cluster::proposals::Proposals;
+use crate::network::cluster::request::{HAUL, Installed, Replica, Request, decode, encode};
+use crate::network::cluster::shipment::pieces;
+use crate::network::future::first;
 use crate::network::peer::{Lane, Peers};
 use crate::network::raft::machine::Ledger;
 use crate::network::raft::wal::Wal;
@@ -38,10 +42,10 @@ pub(crate) struct Links {
     /// The first shard's, which knows where everybody is now.
     pub(crate) members: Arc<Ledger>,
     pub(crate) wal: Arc<Wal>,
+    pub(crate) proposals: Arc<Proposals>,
 }
 
 /// One shard's way to one node.
-#[derive(Debug)]
 pub(crate) struct Link {
     links: Links,
     target: NodeId,
@@ -51,6 +55,15 @@ pub(crate) struct Link {
     confirmed: Option<(LogId, Instant)>,
     /// News of a commit that lingers.
     news: JoinSet<()>,
+    flight: Option<Flight>,
+}
+
+/// Entries on their way. The engine waits for a heartbeat's time, and then asks again: over a thin link, or to a slow disk,
+/// they would never arrive if they were sent anew.
+struct Flight {
+    behind: Option<LogId>,
+    last: LogId,
+    answer: Pin<Box<dyn Future<Output = Result<AppendEntriesResponse<NodeId>, AskError>> + Send + Sync>>,
 }
 
 type AskError<E = RaftError<NodeId>> = RPCError<NodeId, BasicNode, E>;
@@ -59,16 +72,56 @@ impl RaftNetworkFactory<Types> for Links {
     type Network = Link;
 
     async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> Link {
-        Link { links: self.clone(), target, address: node.addr.clone(), confirmed: None, news: JoinSet::new() }
+        Link {
+            links: self.clone(),
+            target,
+            address: node.addr.clone(),
+            confirmed: None,
+            news: JoinSet::new(),
+            flight: None,
+        }
     }
 }
 
 impl Links {
-    /// Waits until what a request calls committed is on this node's disk (S-2).
-    async fn until_true(&self, request: &AppendEntriesRequest<Types>) -> Result<(), NetworkError> {
-        let Some(committed) = request.leader_commit else { return Ok(()) };
-        self.wal.until_synced(self.shard, committed.index).await.map_err(|error| NetworkError::new(&error))
+    /// Sends entries, or none, once what the request calls committed is on this node's disk (S-2).
+    async fn append(
+        self,
+        address: String,
+        replica: Replica,
+        request: AppendEntriesRequest<Types>,
+    ) -> Result<AppendEntriesResponse<NodeId>, AskError> {
+        if let Some(committed) = request.leader_commit {
+            self.wal.until_synced(self.shard, committed.index).await.map_err(|error| NetworkError::new(&error))?;
+        }
+        let lane = if request.entries.is_empty() { Lane::Control } else { Lane::Bulk };
+        let has_majority = self.proposals.line(self.shard).has_majority();
+        let answer = self.ask(&address, lane, &Request::Append { replica, request, has_majority }, HAUL).await?;
+        of_engine(replica, answer)
     }
+
+    async fn ask<T: DeserializeOwned>(
+        &self,
+        address: &str,
+        lane: Lane,
+        request: &Request,
+        timeout: Duration,
+    ) -> Result<T, NetworkError> {
+        let answer = self.peers.call(address, lane, encode(request), timeout).await;
+        let answer = answer.map_err(|error| NetworkError::new(&error)).and_then(|answer| {
+            decode(&answer).ok_or_else(|| AnyError::error("the answer is none of this release").into())
+        });
+        if answer.is_err() {
+            // openraft tries again at once, and a host on which nobody listens refuses as fast.
+            sleep(PAUSE).await;
+        }
+        answer
+    }
+}
+
+#[allow(clippy::result_large_err, reason = "the error is openraft's")]
+fn of_engine<T>(replica: Replica, answer: Result<T, RaftError<NodeId>>) -> Result<T, AskError> {
+    answer.map_err(|error| RemoteError::new(replica.node, error).into())
 }
 
 impl Link {
@@ -90,45 +143,43 @@ impl Link {
 
     /// Sends news of a commit unless another request comes first. The engine would follow each entry with a request of its
     /// own, and have the next entry wait for the answer.
-    fn tell_later(&mut self, request: AppendEntriesRequest<Types>, timeout: Duration) {
-        let (links, address, replica) = (self.links.clone(), self.address(), self.replica());
+    fn tell_later(&mut self, request: AppendEntriesRequest<Types>) {
+        let telling = self.links.clone().append(self.address(), self.replica(), request);
         self.news.spawn(async move {
             sleep(NEWS_LINGER).await;
-            if links.until_true(&request).await.is_ok() {
-                // The next heartbeat says it again.
-                let _ = links
-                    .peers
-                    .call(&address, Lane::Control, encode(&Request::Append(replica, request)), timeout)
-                    .await;
+            // The next heartbeat says it again.
+            let _ = telling.await;
+        });
+    }
+
+    /// Sends entries up to `last`, or waits on for the first of them if they are on their way.
+    async fn send_entries(
+        &mut self,
+        request: AppendEntriesRequest<Types>,
+        last: LogId,
+    ) -> Result<AppendEntriesResponse<NodeId>, AskError> {
+        let behind = request.prev_log_id;
+        let flight = match self.flight.take().filter(|flight| flight.behind == behind && flight.last <= last) {
+            Some(flight) => {
+                // Or it would take its leader for gone.
+                self.tell_later(AppendEntriesRequest { entries: Vec::new(), ..request });
+                flight
             }
-        });
-    }
-
-    async fn ask<T: DeserializeOwned>(
-        &self,
-        lane: Lane,
-        request: &Request,
-        timeout: Duration,
-    ) -> Result<T, NetworkError> {
-        let answer = self.links.peers.call(&self.address(), lane, encode(request), timeout).await;
-        let answer = answer.map_err(|error| NetworkError::new(&error)).and_then(|answer| {
-            decode(&answer).ok_or_else(|| AnyError::error("the answer is none of this release").into())
-        });
-        if answer.is_err() {
-            // openraft tries again at once, and a host on which nobody listens refuses as fast.
-            sleep(PAUSE).await;
-        }
-        answer
-    }
-
-    async fn ask_raft<T: DeserializeOwned>(
-        &self,
-        lane: Lane,
-        request: &Request,
-        option: &RPCOption,
-    ) -> Result<T, AskError> {
-        let answer: Result<T, RaftError<NodeId>> = self.ask(lane, request, option.hard_ttl()).await?;
-        answer.map_err(|error| RemoteError::new(self.target, error).into())
+            None => {
+                let answer = Box::pin(self.links.clone().append(self.address(), self.replica(), request));
+                Flight { behind, last, answer }
+            }
+        };
+        let sent = flight.last;
+        let answer = self.flight.insert(flight).answer.as_mut().await;
+        self.flight = None;
+        let response = answer?;
+        self.confirmed = response.is_success().then(|| (sent, Instant::now()));
+        Ok(if response.is_success() && sent < last {
+            AppendEntriesResponse::PartialSuccess(Some(sent))
+        } else {
+            response
+        })
     }
 }
 
@@ -136,21 +187,19 @@ impl RaftNetwork<Types> for Link {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, AskError> {
         self.news.abort_all();
         self.news.detach_all();
         if self.is_only_news(&request) {
-            self.tell_later(request, option.hard_ttl());
+            self.tell_later(request);
             return Ok(AppendEntriesResponse::Success);
         }
-        self.links.until_true(&request).await?;
-        let last = request.entries.last().map(|last| last.log_id);
-        let lane = if last.is_some() { Lane::Bulk } else { Lane::Control };
-        let response: AppendEntriesResponse<NodeId> =
-            self.ask_raft(lane, &Request::Append(self.replica(), request), &option).await?;
-        self.confirmed = last.filter(|_| response.is_success()).map(|last| (last, Instant::now()));
-        Ok(response)
+        self.confirmed = None;
+        match request.entries.last().map(|last| last.log_id) {
+            Some(last) => self.send_entries(request, last).await,
+            None => self.links.clone().append(self.address(), self.replica(), request).await,
+        }
     }
 
     async fn vote(
@@ -158,7 +207,8 @@ impl RaftNetwork<Types> for Link {
         request: VoteRequest<NodeId>,
         option: RPCOption,
     ) -> Result<VoteResponse<NodeId>, AskError> {
-        self.ask_raft(Lane::Control, &Request::Vote(self.replica(), request), &option).await
+        let request = Request::Vote(self.replica(), request);
+        of_engine(self.replica(), self.links.ask(&self.address(), Lane::Control, &request, option.hard_ttl()).await?)
     }
 
     async fn full_snapshot(
@@ -168,14 +218,15 @@ impl RaftNetwork<Types> for Link {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<NodeId>, StreamingError<Types, Fatal<NodeId>>> {
-        let (replica, from) = (self.replica(), self.links.here.clone());
-        let request = Request::Install { replica, vote, checkpoint: snapshot.snapshot, from };
-        let installing = self.ask::<Result<SnapshotResponse<NodeId>, String>>(Lane::Bulk, &request, INSTALL_TIMEOUT);
-        let answer = tokio::select! {
-            biased;
-            closed = cancel => return Err(closed.into()),
-            answer = installing => answer?,
+        let installing = async {
+            let mut response = None;
+            for piece in pieces(encode(&snapshot.snapshot).into()) {
+                let request = Request::Install { replica: self.replica(), vote, piece, from: self.links.here.clone() };
+                let answer: Installed = self.links.ask(&self.address(), Lane::Bulk, &request, INSTALL_TIMEOUT).await?;
+                response = answer.map_err(|reason| NetworkError::from(AnyError::error(reason)))?;
+            }
+            Ok(response.ok_or_else(|| NetworkError::from(AnyError::error("it waits for more of the checkpoint")))?)
         };
-        answer.map_err(|reason| NetworkError::from(AnyError::error(reason)).into())
+        first(async { Err(cancel.await.into()) }, installing).await
     }
 }

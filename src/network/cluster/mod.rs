@@ -1,6 +1,6 @@
 //! Several processes as one broker: the same topics on each, for as long as most of them are there.
 //!
-//! - What is said: `settings`, how a node takes part; `visit`, what a program asks that is no member; `request` and
+//! - What is said: `settings`, how a node takes part; `visit`, what a program asks that is no member; `shipment`, `request` and
 //!   `link`, how the nodes talk; `routes`, whom to ask for a shard that is not here.
 //! - What a node has: `proposals`, what it wants decided; `identity`, who it is; `producers`, their names; `seats`, the members of
 //!   groups that it coordinates; `recovery`, how it goes on alone; `rules`, who may do what and how much; each
@@ -14,6 +14,7 @@
 
 pub(crate) mod settings;
 pub(crate) mod visit;
+pub(crate) mod shipment;
 pub(crate) mod request;
 pub(crate) mod routes;
 pub(crate) mod proposals;
@@ -69,7 +70,7 @@ use crate::network::cluster::guide::Guide;
 use crate::network::cluster::node::Node;
 use crate::network::cluster::producers::Producers;
 use crate::network::cluster::visitor::Visitor;
-use crate::network::kafka::nodes::Membership;
+use crate::network::kafka::nodes::{Membership, Nodes};
 use crate::network::peer::net::{BoxFuture, Net, Sockets};
 use crate::network::peer::{Caller, Hello, Limits, Peers, Refusal, Service, serve};
 use crate::network::raft::NodeId;
@@ -108,9 +109,27 @@ impl NodeBuilder {
         let running = runtime.block_on(Running::start(&broker, &self.cluster, Arc::new(Sockets)))?;
         running.crew.own(runtime);
         broker.attached(|| Membership(Arc::clone(&running.node) as _));
+        let node = Arc::clone(&running.node);
         running.attach(&broker);
+        if self.cluster.lost.is_some() {
+            rewind_groups(&broker, &node)?;
+        }
         Ok(broker)
     }
+}
+
+/// Waits until a node that goes on alone has done all that it has, and sets its groups back.
+fn rewind_groups(broker: &Broker, node: &Node) -> Result<()> {
+    let late = Deadline::after(node.config().patience);
+    while node.shard_ids().is_empty() || node.shard_ids().any(|shard| Nodes::leads(node, shard).is_none()) {
+        if let Some(error) = node.wait_failed(Deadline::after(Duration::from_millis(50))) {
+            return Err(error);
+        }
+        let way_out =
+            "it has recovered: open it without `recover_alone`, and reset the groups that are beyond a log's end";
+        late.left().ok_or(Error::Timeout { what: "going on alone", after: node.config().patience, way_out })?;
+    }
+    broker.groups()?.iter().try_for_each(|listed| broker.group(&listed.group).rewind_to_ends())
 }
 
 impl Broker {

@@ -73,6 +73,8 @@ pub(crate) struct Node {
     failed: Notify,
     /// Why it finds no place, if others have said so. Guards only itself.
     refusal: Mutex<Option<String>>,
+    /// Where a member is that has looked for another node of this name here. Guards only itself.
+    missed_by: Mutex<Option<String>>,
 }
 
 /// What a node has of its shards from the moment on at which it has a place.
@@ -138,6 +140,7 @@ impl Node {
             failure: Mutex::new(None),
             failed: Notify::new(),
             refusal: Mutex::new(None),
+            missed_by: Mutex::new(None),
         });
         if let Some(known) = known {
             let id = known.node;
@@ -206,7 +209,8 @@ impl Node {
             }
             let (peers, here, members) =
                 (self.peers.clone(), self.settings.address.clone(), Arc::clone(&shards[0].ledger));
-            let links = Links { shard, peers, here, members, wal: Arc::clone(wal) };
+            let links =
+                Links { shard, peers, here, members, wal: Arc::clone(wal), proposals: Arc::clone(&self.proposals) };
             let noted = Some(Arc::clone(ledger.noted()));
             let log = ShardLog { wal: Arc::clone(wal), shard, node: identity.node, noted };
             let raft = Raft::new(identity.node, Arc::clone(&config), links, log, Machine(Arc::clone(ledger))).await;
@@ -370,7 +374,15 @@ impl Node {
 
     /// Where others may be found, but for this node itself.
     pub(crate) fn seeds(&self) -> Vec<String> {
-        self.settings.seeds.iter().filter(|seed| **seed != self.settings.address).cloned().collect()
+        let seeds = self.settings.seeds.iter().cloned().chain(self.missed_by.lock().clone());
+        seeds.filter(|seed| *seed != self.settings.address).collect()
+    }
+
+    /// A member has looked for who this node was before it lost its disk. One that founds alone may have no other seed.
+    pub(crate) fn note_missed_by(&self, address: String) {
+        if self.settings.expect == 1 {
+            *self.missed_by.lock() = Some(address);
+        }
     }
 
     /// A number that nobody has drawn before.

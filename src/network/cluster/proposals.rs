@@ -80,6 +80,7 @@ pub(crate) struct Line {
     news: tokio::sync::Notify,
     /// Most of those who decide are in touch with this node.
     has_majority: AtomicBool,
+    are_all_in_sync: AtomicBool,
     /// Since which election this node leads the shard; 0 while it does not.
     term: AtomicU64,
     /// The last entry that somebody here was told of, which may not be done here yet.
@@ -205,8 +206,8 @@ impl Proposals {
     /// From now on there is somebody to ask.
     pub(crate) fn open(&self, places: impl IntoIterator<Item = (Arc<Places>, Locality)>) {
         let line = |(places, locality)| {
-            let (waiting, news, has_majority, term, told) = Default::default();
-            Line { places, waiting, news, has_majority, term, told, locality: Mutex::new(locality) }
+            let (waiting, news, has_majority, are_all_in_sync, term, told) = Default::default();
+            Line { places, waiting, news, has_majority, are_all_in_sync, term, told, locality: Mutex::new(locality) }
         };
         let is_first = self.lines.set(places.into_iter().map(line).collect()).is_ok();
         assert!(is_first, "the lines of a node were opened twice");
@@ -321,8 +322,19 @@ impl Line {
 
     /// Notes whether most of those who decide here are in touch with this node.
     pub(crate) fn set_majority(&self, is_there: bool) {
-        // Relaxed: it is told to people, and nothing is done on it.
+        // Relaxed: it is a round old anyway, and stands for nothing in this memory.
         self.has_majority.store(is_there, Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_majority(&self) -> bool {
+        // Relaxed: as in `set_majority`.
+        self.has_majority.load(Ordering::Relaxed)
+    }
+
+    /// Notes whether all replicas of the shard are in sync.
+    pub(crate) fn set_all_in_sync(&self, are_they: bool) {
+        // Relaxed: it is a second old anyway, and stands for nothing in this memory.
+        self.are_all_in_sync.store(are_they, Ordering::Relaxed);
     }
 
     /// Takes what has come, as much as one request carries; waits until there is something.
@@ -398,10 +410,14 @@ impl Replication for Proposals {
         self.line(shard).term().is_some()
     }
 
+    fn are_all_in_sync(&self, shard: u32) -> bool {
+        // Relaxed: as in `set_all_in_sync`.
+        self.line(shard).are_all_in_sync.load(Ordering::Relaxed)
+    }
+
     /// While one shard finds a new leader others have theirs.
     fn has_majority(&self) -> bool {
-        // Relaxed: as in `set_majority`.
-        self.lines.get().into_iter().flatten().any(|line| line.has_majority.load(Ordering::Relaxed))
+        self.lines.get().into_iter().flatten().any(Line::has_majority)
     }
 
     fn replica(&self, partition: &TopicPartition, place: Place) -> Replica {

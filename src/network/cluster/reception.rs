@@ -14,11 +14,11 @@ use crate::error::{Error, Result};
 use crate::log::remote::Told;
 use crate::log::{Cursor, Log};
 use crate::network::cluster::node::Node;
-use crate::network::cluster::request::{Fault, Proposed, TRY, encode};
+use crate::network::cluster::request::{Fault, Proposed, TRY, encode, try_with};
 use crate::network::cluster::status::ClusterStatus;
 use crate::network::cluster::visit::{ITEMS_MAX, Portion, Seen, View, Visit};
-use crate::network::raft::checkpoint::Listed;
-use crate::network::raft::command::{Command, Item, Origin, RawPlace, place, settings};
+use crate::network::raft::catalog::listed;
+use crate::network::raft::command::{Command, Item, Origin, RawPlace, place};
 use crate::network::raft::runtime::blocking;
 use crate::network::raft::store::REQUEST_BYTES;
 use crate::network::raft::{Raft, ShardId};
@@ -96,27 +96,26 @@ impl Node {
         let is_new = || (seen != Some(now(self.registry().version()))).then_some(());
         // Where there is no news it is told that.
         let _ = timeout(hold, self.registry().changed().until(is_new)).await;
+        timeout(TRY, async { ledger.applied().until(ledger.catalog().until_horizon().await).await }).await.ok()?;
         // In this order: the list has everything up to there, and the version may be older than it.
         let (applied, version) = (ledger.applied().index(), self.registry().version());
         let seen_now = now(version);
-        let listed = |(name, entry): (_, crate::meta::Entry)| Listed {
-            name: ToString::to_string(&name),
-            id: entry.id.0,
-            config: settings(&entry.config),
-        };
-        let topics = || blocking(|| self.registry().home().meta.topics().into_iter().map(listed).collect());
+        let topics = || self.registry().home().meta.topics().iter().map(|(name, entry)| listed(name, entry)).collect();
+        let topics = (seen != Some(seen_now)).then(|| blocking(topics));
+        // T-2: and nothing beyond.
+        ledger.catalog().horizon().filter(|horizon| *horizon <= applied)?;
         Some(View {
             cluster: identity.cluster,
             seen: seen_now,
             applied,
             members: self.members().into_iter().map(|(id, member)| (id, member.address)).collect(),
             leaders: self.outlines().map(|outline| outline.leader).collect(),
-            topics: (seen != Some(seen_now)).then(topics),
+            topics,
         })
     }
 
     async fn propose_for(&self, shard: ShardId, origin: Origin, after: u64, items: Vec<Item>) -> Proposed {
-        let late = Instant::now() + TRY;
+        let late = Instant::now() + try_with(items.iter().map(Item::weight).sum());
         let listed = self.ledger().filter(|_| (shard as usize) < self.rafts().len()).ok_or(Fault::NotReady)?;
         timeout(TRY, listed.applied().until(after)).await.map_err(|_| Fault::NotReady)?;
         let meta = &self.registry().home().meta;

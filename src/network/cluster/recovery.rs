@@ -10,6 +10,7 @@
 //! - where another shard counts on entries of the first one that are lost here, empty ones stand in their place: nothing
 //!   would ever come of what waits for them.
 //! - of a shard that the node has no replica of, the records are lost: its partitions go on empty.
+//! - before anybody can send, groups that were further than a log goes now are set to its end.
 
 use std::collections::{BTreeMap, BTreeSet};
 

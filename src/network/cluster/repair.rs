@@ -20,7 +20,7 @@ use crate::log::Log;
 use crate::log::repair::{Extent, Repair};
 use crate::log::suspects::Suspect;
 use crate::network::cluster::node::Node;
-use crate::network::cluster::request::{Batch, Fault, Request, TRY};
+use crate::network::cluster::request::{Batch, Fault, HAUL, Request};
 use crate::network::peer::Lane;
 use crate::network::raft::runtime::blocking;
 use crate::replication::Place;
@@ -203,7 +203,7 @@ impl Donors<'_> {
     async fn ask(&self, donor: &str, offsets: Range<Offset>) -> Vec<Batch> {
         let place = (self.place.0.0, self.place.1);
         let request = Request::Refetch { place, from: offsets.start, until: offsets.end };
-        let answer: Option<Result<Vec<Batch>, Fault>> = self.node.ask(donor, Lane::Bulk, &request, TRY).await;
+        let answer: Option<Result<Vec<Batch>, Fault>> = self.node.ask(donor, Lane::Bulk, &request, HAUL).await;
         answer.and_then(Result::ok).unwrap_or_default()
     }
 }

@@ -6,15 +6,15 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::raft::{AppendEntriesRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse, VoteRequest};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::group::errand::{Arrival, Call};
 use crate::group::inquiry::Inquiry;
 use crate::group::member::JoinSpec;
+use crate::network::cluster::shipment::Piece;
 use crate::network::cluster::visit::Visit;
-use crate::network::raft::checkpoint::Checkpoint;
 use crate::network::raft::command::{Command, Decided, Item, RawPlace};
 use crate::network::raft::{LogId, NodeId, ShardId, Types, Vote};
 use crate::types::Offset;
@@ -22,17 +22,32 @@ use crate::types::Offset;
 /// How long one try of having something decided may take, before the leader is looked for anew.
 pub(crate) const TRY: Duration = Duration::from_secs(2);
 
+/// How long one try may take that carries so many bytes. A node that is gone is noticed sooner, by its silence.
+pub(crate) const fn try_with(bytes: usize) -> Duration {
+    /// 2 Mbit/s.
+    const BYTES_A_MILLISECOND: u64 = 256;
+    TRY.saturating_add(Duration::from_millis(bytes as u64 / BYTES_A_MILLISECOND))
+}
+
+/// The same where it may be a frame full of batches.
+pub(crate) const HAUL: Duration = try_with(8 << 20);
+
 /// One node's question to another. What it answers stands beside it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
     /// openraft's own, which answers itself.
-    Append(Replica, AppendEntriesRequest<Types>),
+    Append {
+        replica: Replica,
+        request: AppendEntriesRequest<Types>,
+        /// Most voters answer the leader.
+        has_majority: bool,
+    },
     Vote(Replica, VoteRequest<NodeId>),
-    /// How far a shard was, for a replica that is further behind than the log goes back.
+    /// How far a shard was, for a replica that is further behind than the log goes back. `Installed`.
     Install {
         replica: Replica,
         vote: Vote,
-        checkpoint: Box<Checkpoint>,
+        piece: Piece,
         from: String,
     },
     /// Has the leader of a shard decide. [`Proposed`].
@@ -42,6 +57,8 @@ pub(crate) enum Request {
         place: RawPlace,
         from: Offset,
         until: Offset,
+        /// The topic was made by this entry of the first shard.
+        after: u64,
     },
     /// Who are you? `Greeting`.
     Hail(Greeting),
@@ -104,8 +121,12 @@ pub(crate) enum Request {
         from: Offset,
         until: Offset,
     },
-    /// How far is this node? [`Applied`].
-    Applied(NodeId),
+    /// How far is the member with this id and name? Who asks is at `from`. [`Applied`].
+    Applied {
+        node: NodeId,
+        name: String,
+        from: String,
+    },
 }
 
 impl Request {
@@ -195,6 +216,13 @@ pub(crate) struct Batch {
     pub(crate) bytes: Bytes,
 }
 
+impl Batch {
+    /// Says that nothing is left before an offset.
+    pub(crate) fn none_before(offset: Offset) -> Self {
+        Self { base: offset, end: offset, max_timestamp: 0, bytes: Bytes::new() }
+    }
+}
+
 /// Why a node does not do what it was asked for.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum Fault {
@@ -205,6 +233,9 @@ pub(crate) enum Fault {
     #[error("{0}")]
     Refused(String),
 }
+
+/// What comes of a piece of a checkpoint: nothing before the last.
+pub(crate) type Installed = Result<Option<SnapshotResponse<NodeId>>, String>;
 
 /// The last entry that a node has done, in each shard that it serves.
 pub(crate) type Applied = BTreeMap<ShardId, u64>;

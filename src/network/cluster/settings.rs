@@ -16,6 +16,8 @@ pub struct Cluster {
     pub(crate) name: String,
     /// Where the other nodes reach this one.
     pub(crate) address: String,
+    /// Any port would do, so that nobody can have known it by that address before.
+    pub(crate) is_address_new: bool,
     /// Where it listens, if that is elsewhere.
     pub(crate) listens: Option<String>,
     /// Where others may be found, this one perhaps among them.
@@ -47,6 +49,7 @@ impl Cluster {
         Self {
             name: name.into(),
             address: address.into(),
+            is_address_new: false,
             listens: None,
             seeds: Vec::new(),
             expect: 1,
@@ -78,7 +81,7 @@ impl Cluster {
     }
 
     /// How many nodes found the cluster together, if none is there: the first so many seeds, which must be the same for
-    /// all. Fewer wait. Default: 1.
+    /// all. Fewer wait. Default: 1, which on a fixed port first listens for two seconds whether a cluster misses it.
     pub fn bootstrap_expect(mut self, nodes: u32) -> Self {
         self.expect = nodes;
         self
@@ -217,6 +220,7 @@ impl Cluster {
     pub(crate) fn listening_on(mut self, port: u16) -> Self {
         if let Some(host) = self.address.strip_suffix(":0") {
             self.address = format!("{host}:{port}");
+            self.is_address_new = true;
         }
         self
     }

@@ -6,6 +6,7 @@ use tokio::sync::RwLock;
 use tokio::time::Instant;
 
 use crate::network::cluster::request::Outline;
+use crate::network::cluster::shipment::Shipment;
 use crate::network::raft::NodeId;
 use crate::network::raft::machine::Ledger;
 use crate::sync::plain::Mutex;
@@ -18,15 +19,17 @@ pub(crate) struct Shard {
     pub(crate) gate: RwLock<()>,
     /// What others last said of it, while the replica here may not be told.
     pub(crate) heard: Mutex<Option<Outline>>,
-    /// When a leader last spoke to the replica here.
+    /// When a leader with a majority last spoke to the replica here.
     pub(crate) led_at: Mutex<Option<Instant>>,
     /// As of the last [census](crate::network::cluster::census).
     pub(crate) in_sync: Mutex<Vec<NodeId>>,
+    /// Of a leader's checkpoint.
+    pub(crate) shipment: Mutex<Shipment>,
 }
 
 impl Shard {
     pub(crate) fn new(ledger: Arc<Ledger>) -> Self {
-        let (gate, heard, led_at, in_sync) = Default::default();
-        Self { ledger, gate, heard, led_at, in_sync }
+        let (gate, heard, led_at, in_sync, shipment) = Default::default();
+        Self { ledger, gate, heard, led_at, in_sync, shipment }
     }
 }

@@ -16,6 +16,7 @@ pub use crate::network::peer::net::{Acceptor, BoxFuture, Net, Stream};
 use crate::network::raft::command::Item;
 use crate::network::raft::runtime;
 use crate::replication::Change;
+use crate::topic::Topic;
 use crate::types::TopicName;
 
 /// Has all dice that are thrown in this thread follow from `seed`: with them elections begin.
@@ -53,6 +54,15 @@ pub async fn create_topic(broker: &Broker, name: &str, config: TopicConfig) -> R
     let node = cluster.node()?;
     let (name, id, config) = (TopicName::new(name)?, config.id_from(node.draw()), Arc::new(config));
     node.decide(0, Item::from(Change::Create { name, id, config })).await.map(drop)
+}
+
+/// Deletes a topic, as [`Broker::delete_topic`] does.
+///
+/// # Errors
+/// As there.
+pub async fn delete_topic(broker: &Broker, topic: &Topic) -> Result<()> {
+    let change = Change::Delete { name: topic.name().clone(), id: topic.id() };
+    broker.cluster()?.node()?.decide(0, change.into()).await.map(drop)
 }
 
 /// Has a member leave, as [`ClusterHandle::remove`](crate::ClusterHandle::remove) does.

@@ -15,7 +15,7 @@ use crate::meta::Entry;
 use crate::network::cluster::crew::{self, Crew};
 use crate::network::cluster::guide::Guide;
 use crate::network::cluster::proposals::{Asked, Locality, tell_all};
-use crate::network::cluster::request::{Fault, Proposed, Request, TRY, decode};
+use crate::network::cluster::request::{Fault, Proposed, Request, TRY, decode, try_with};
 use crate::network::cluster::routes::{HOLD, Known, READ_AHEAD_DEFAULT, Routes};
 use crate::network::cluster::visit::{ITEMS_MAX, Seen, View, Visit};
 use crate::network::peer::net::Sockets;
@@ -359,7 +359,8 @@ impl Mirror {
             Err(Fault::NotLeader(_) | Fault::NotReady) => None,
         };
         let late = asked[0].since + guide.proposals().patience();
-        let decided = guide.routes.ask_around(shard, &request, 2 * TRY, late, accept).await;
+        let patience = TRY + try_with(asked.iter().map(|asked| asked.item.weight()).sum());
+        let decided = guide.routes.ask_around(shard, &request, patience, late, accept).await;
         let (index, decided) = decided.map_err(|_| guide.proposals().late())??;
         if shard == 0 && asked.iter().any(Asked::is_change) {
             // What was changed is to be found changed here. Who is late finds it so a little later.

@@ -17,7 +17,7 @@ use crate::network::peer::net::Stream;
 
 const MAGIC: [u8; 4] = *b"HWPR";
 /// Of greetings and frames together.
-const VERSION: u16 = 2;
+const VERSION: u16 = 3;
 /// The longest greeting that is read: whoever sends it was not let in yet.
 const LENGTH_MAX: u16 = 1016;
 

@@ -16,7 +16,7 @@ use crate::parcel::Parcel;
 use crate::replication::{Change, Place};
 use crate::types::{InvalidName, Offset, TopicId, TopicName, TopicPartition};
 
-/// One decision: some things that are done together, or not at all, in this order.
+/// One decision: some things that are done in this order. Each may be refused by itself.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Command {
     pub(crate) origin: Origin,
@@ -207,6 +207,13 @@ pub(crate) fn config(settings: &Settings) -> Result<Arc<TopicConfig>> {
     let mut config = TopicConfig::default();
     settings.iter().try_for_each(|(name, value)| config.set(name, value))?;
     Ok(Arc::new(config))
+}
+
+impl Command {
+    /// How many bytes it takes, roughly.
+    pub(crate) fn weight(&self) -> usize {
+        self.items.iter().map(Item::weight).sum()
+    }
 }
 
 impl Item {

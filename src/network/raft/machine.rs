@@ -18,13 +18,13 @@ use openraft::storage::{RaftStateMachine, Snapshot};
 use openraft::{AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, SnapshotMeta, StorageIOError};
 use tokio::sync::{RwLock, RwLockReadGuard};
 
-use crate::config::{TopicConfig, Want};
 use crate::error::{Error, Result};
 use crate::log::Log;
 use crate::log::writer::Appending;
 use crate::network::peer::net::BoxFuture;
-use crate::network::raft::checkpoint::{Answered, Checkpoint, Listed, Member, Members, Point, Visitors};
-use crate::network::raft::command::{self, Command, Decided, Item, Origin, Refusal, place};
+use crate::network::raft::catalog::Catalog;
+use crate::network::raft::checkpoint::{Answered, Checkpoint, Member, Members, Point, Visitors};
+use crate::network::raft::command::{Command, Decided, Item, Origin, Refusal, place};
 use crate::network::raft::placement::Placement;
 use crate::network::raft::progress::Progress;
 use crate::network::raft::runtime::{Space, blocking};
@@ -35,7 +35,7 @@ use crate::registry::Registry;
 use crate::replication::{Change, Place, ReplicaPoint};
 use crate::sync::plain::Mutex;
 use crate::time::Clock;
-use crate::types::{Offset, Timestamp, TopicId, TopicName};
+use crate::types::{Offset, Timestamp};
 
 /// How long to wait where nobody has what is missing.
 const SUPPLY_PAUSE: Duration = Duration::from_millis(500);
@@ -64,6 +64,8 @@ pub(crate) struct Ledger {
     supplier: OnceLock<Weak<dyn Supplier>>,
     /// Who belongs to the cluster, in the first shard. Guards only itself: heartbeats ask, and wait for no entry.
     members: Mutex<Members>,
+    /// Which topics there are, in the first shard.
+    catalog: Catalog,
     /// Where the shards are to be, in the first shard. Guards only itself.
     placement: Mutex<Placement>,
     /// Shared by those who write to the partitions; nothing is discarded under them.
@@ -119,6 +121,7 @@ impl Ledger {
     pub(crate) fn open(registry: &Arc<Registry>, shard: ShardId, listed: Option<&Arc<Progress>>) -> Result<Arc<Self>> {
         let checkpoint = Checkpoint::read(registry.home(), shard)?;
         let (places, index) = (Arc::new(Places::new(&checkpoint)), checkpoint.index());
+        let catalog = Catalog::open(registry, &checkpoint)?;
         let Checkpoint { applied, membership, after, answered, members, visitors, placement, .. } = checkpoint;
         let unchecked = Mutex::new(places.points.lock().keys().copied().collect());
         let (progress, noted) = (Arc::new(Progress::new(index)), Arc::new(Progress::new(index)));
@@ -136,6 +139,7 @@ impl Ledger {
             noting: Mutex::default(),
             state,
             members,
+            catalog,
             placement: Mutex::new(placement),
             writing: RwLock::default(),
             unchecked,
@@ -179,6 +183,11 @@ impl Ledger {
         self.members.lock().clone()
     }
 
+    /// Which topics there are; known to the first shard.
+    pub(crate) fn catalog(&self) -> &Catalog {
+        &self.catalog
+    }
+
     /// Where the shards are to be; known to the first shard.
     pub(crate) fn placement(&self) -> Placement {
         self.placement.lock().clone()
@@ -208,8 +217,16 @@ impl Ledger {
                 self.state.lock().membership = Membership::new(Some(entry.log_id), membership);
                 Decided::default()
             }
-            EntryPayload::Normal(command) => self.decide(command).await?,
+            EntryPayload::Normal(command) => {
+                if command.items.iter().any(|item| matches!(item, Item::Create { .. } | Item::Alter { .. })) {
+                    self.catalog.note_coming(entry.log_id.index);
+                }
+                self.decide(command).await?
+            }
         };
+        if self.shard == 0 {
+            self.catalog.note_done(entry.log_id.index);
+        }
         self.state.lock().applied = Some(entry.log_id);
         self.applied.advance(entry.log_id.index);
         Ok(decided)
@@ -346,6 +363,13 @@ impl Ledger {
         Ok(true)
     }
 
+    /// Lets go of the partitions of topics that were deleted, whose files take room until then.
+    pub(crate) fn forget_deleted(&self) {
+        let (mut state, there) = (self.state.lock(), self.registry.ids());
+        state.open.retain(|(topic, _), _| there.contains(topic));
+        self.places.points.lock().retain(|(topic, _), _| there.contains(topic));
+    }
+
     /// Who makes good what is lost here.
     pub(crate) fn set_supplier(&self, supplier: Weak<dyn Supplier>) {
         let is_first = self.supplier.set(supplier).is_ok();
@@ -388,7 +412,7 @@ impl Ledger {
             if let Change::Delete { id, .. } = &change {
                 state.open.retain(|(topic, _), _| topic != id);
             }
-            return self.registry.apply(&change).map(u64::from);
+            return self.catalog.apply(&change).map(u64::from);
         }
         match item {
             Item::Append { place: at, expected, count, max_timestamp, batch } => {
@@ -413,6 +437,7 @@ impl Ledger {
             Item::Dismiss { node } => Ok(u64::from(self.members.lock().dismiss(node))),
             Item::Remain { node, name, address } => {
                 self.members.lock().remain(node, name, address);
+                self.catalog.adopt_list();
                 self.placement.lock().voters.fill(vec![node]);
                 Ok(node)
             }
@@ -457,18 +482,11 @@ impl Ledger {
 
     /// The state as it is between two entries, and what of it must be on the disk before it counts.
     fn capture(&self) -> (Checkpoint, Vec<(Arc<Log>, Offset)>) {
+        self.forget_deleted();
         let state = self.state.lock();
-        let topics = self.registry.home().meta.topics();
-        let there: BTreeSet<TopicId> = topics.iter().map(|(_, entry)| entry.id).collect();
         let mut points = self.places.points.lock().clone();
         points.extend(state.open.iter().map(|(place, partition)| (*place, partition.point())));
-        points.retain(|(topic, _), _| there.contains(topic));
         let dirty = state.open.iter().filter_map(|(at, open)| Some((open.local_log(), points.get(at)?.end))).collect();
-        let listed = |(name, entry): &(TopicName, crate::meta::Entry)| Listed {
-            name: name.to_string(),
-            id: entry.id.0,
-            config: command::settings(&entry.config),
-        };
         let checkpoint = Checkpoint {
             applied: state.applied,
             membership: state.membership.clone(),
@@ -476,7 +494,7 @@ impl Ledger {
             after: state.after,
             partitions: points.into_iter().map(|((id, at), point)| Point::new((id.0, at), point)).collect(),
             answered: state.answered.clone(),
-            topics: if self.shard == 0 { topics.iter().map(listed).collect() } else { Vec::new() },
+            topics: self.catalog.listed(),
             members: self.members(),
             visitors: state.visitors.clone(),
             placement: self.placement(),
@@ -487,7 +505,10 @@ impl Ledger {
     /// Goes on from another node's checkpoint. The records up to there are here.
     fn install(&self, checkpoint: &Checkpoint) -> Result<()> {
         let mut state = self.state.lock();
-        self.list(checkpoint)?;
+        if self.shard == 0 {
+            self.catalog.list_ahead(checkpoint)?;
+            self.catalog.adopt_list();
+        }
         self.places.clock.jump(Timestamp(checkpoint.now));
         for point in &checkpoint.partitions {
             let at = place(point.place);
@@ -518,25 +539,7 @@ impl Ledger {
     /// As [`Registry::apply`].
     pub(crate) fn list_ahead(&self, checkpoint: &Checkpoint) -> Result<()> {
         let state = self.state.lock();
-        if state.applied < checkpoint.applied { self.list(checkpoint) } else { Ok(()) }
-    }
-
-    fn list(&self, checkpoint: &Checkpoint) -> Result<()> {
-        if self.shard != 0 {
-            return Ok(());
-        }
-        for (name, entry) in self.registry.home().meta.topics() {
-            if !checkpoint.topics.iter().any(|listed| listed.id == entry.id.0) {
-                self.registry.apply(&Change::Delete { name, id: entry.id })?;
-            }
-        }
-        for Listed { name, id, config } in &checkpoint.topics {
-            let (name, id, config) = (TopicName::new(name)?, TopicId(*id), command::config(config)?);
-            self.registry.apply(&Change::Create { name: name.clone(), id, config: Arc::clone(&config) })?;
-            let topic = self.registry.topic(&name, Want::Open, &TopicConfig::default())?;
-            topic.alter_from(&topic.config(), config)?;
-        }
-        Ok(())
+        if self.shard == 0 && state.applied < checkpoint.applied { self.catalog.list_ahead(checkpoint) } else { Ok(()) }
     }
 }
 

@@ -11,6 +11,7 @@ pub(crate) mod command;
 pub(crate) mod wal;
 pub(crate) mod store;
 pub(crate) mod checkpoint;
+pub(crate) mod catalog;
 pub(crate) mod machine;
 #[cfg(test)]
 mod storage_tests;

@@ -22,9 +22,10 @@ impl Progress {
         self.index.load(Ordering::Acquire)
     }
 
+    /// It never goes back.
     pub(crate) fn advance(&self, index: u64) {
         // Release: pairs with the Acquire in `index`.
-        self.index.store(index, Ordering::Release);
+        self.index.fetch_max(index, Ordering::Release);
         self.news.notify_all();
     }
 

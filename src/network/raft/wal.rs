@@ -268,6 +268,16 @@ impl Wal {
         Extent { purged: *purged, last: entries.back().map(|kept| kept.id).or(*purged) }
     }
 
+    /// The index of a shard's last entry that is not kept in memory any more; 0 if all are.
+    pub(crate) fn last_old(&self, shard: ShardId) -> u64 {
+        let state = self.state.lock();
+        state
+            .shards
+            .get(&shard)
+            .and_then(|shard| shard.entries.iter().nth_back(shard.recent))
+            .map_or(0, |old| old.id.index)
+    }
+
     /// Reads entries of a shard by their indexes: those that are there, and of many only the first, but one at least.
     ///
     /// # Errors
@@ -485,9 +495,7 @@ impl Shard {
 pub(crate) fn weight(entry: &Entry) -> usize {
     const SMALL: usize = 128;
     match &entry.payload {
-        openraft::EntryPayload::Normal(command) => {
-            command.items.iter().map(crate::network::raft::command::Item::weight).sum::<usize>() + SMALL
-        }
+        openraft::EntryPayload::Normal(command) => command.weight() + SMALL,
         _ => SMALL,
     }
 }

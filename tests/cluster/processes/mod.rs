@@ -14,7 +14,6 @@
 //! - `HEADWATER_CLUSTER_KILLS`: how many leaders are killed while nothing else happens; 2 unless told otherwise
 
 mod child;
-mod links;
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
@@ -26,7 +25,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use self::links::{Links, Trouble};
+use crate::links::{Links, Trouble};
 use crate::random::Random;
 use crate::report::setting;
 use crate::simulation::history::{Client, Event, Value, violations};

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use headwater::fs::Simulated;
-use headwater::simulation::{create_topic, delay_syncs, open, remove, start};
+use headwater::simulation::{create_topic, delay_syncs, delete_topic, open, remove, start};
 use headwater::time::Clock;
-use headwater::{Broker, Cluster, ClusterHandle, Error, Record, Start, Topic, TopicConfig};
+use headwater::{Broker, Cluster, ClusterHandle, Error, Record, Start, Topic, TopicConfig, TopicId};
 use tokio::task::spawn_local;
 use tokio::time::sleep;
 
@@ -19,6 +19,8 @@ use crate::placement::is_placed;
 use crate::random::Random;
 
 const TOPIC: &str = "orders";
+/// All hosts make it, send to it and delete it, again and again.
+const SCRATCH: &str = "scratch";
 const PARTITIONS: u32 = 3;
 /// Small, so that logs roll and are let go of all the time.
 const SEGMENT_BYTES: u64 = 64 << 10;
@@ -70,8 +72,8 @@ pub(crate) struct Host {
     pub(crate) machine: RefCell<Simulated>,
     pub(crate) clock: Clock,
     pub(crate) starts: Cell<u16>,
-    /// Since it was started last: its cluster, its reader, how far that is, and how many still write.
-    pub(crate) cluster: RefCell<Option<ClusterHandle>>,
+    /// Since it was started last: its broker, its reader, how far that is, and how many still write.
+    pub(crate) broker: RefCell<Option<Broker>>,
     pub(crate) reader: Cell<Option<Client>>,
     pub(crate) seen: RefCell<BTreeMap<u32, u64>>,
     pub(crate) writers: Cell<u8>,
@@ -94,7 +96,7 @@ impl Host {
             machine: RefCell::new(machine),
             clock,
             starts: Cell::new(0),
-            cluster: RefCell::new(None),
+            broker: RefCell::new(None),
             reader: Cell::new(None),
             seen: RefCell::default(),
             writers: Cell::new(0),
@@ -124,7 +126,7 @@ impl Host {
         let broker = Broker::builder().fs(machine).data_dir("/data").min_free_bytes(0).clock(self.clock.clone());
         let broker = open(broker)?;
         start(&broker, &self.settings(), Arc::new(TurmoilNet)).await?;
-        *self.cluster.borrow_mut() = Some(broker.cluster()?);
+        *self.broker.borrow_mut() = Some(broker.clone());
         let host = Rc::clone(&self);
         let dismissing = broker.clone();
         spawn_local(async move {
@@ -137,6 +139,7 @@ impl Host {
             }
         });
         let topic = topic(&broker).await?;
+        spawn_local(Rc::clone(&self).churn(broker.clone()));
         for number in 0..WRITERS {
             self.writers.set(self.writers.get() + 1);
             let (host, topic) = (Rc::clone(&self), topic.clone());
@@ -170,10 +173,37 @@ impl Host {
         Client { host: self.number, start: self.starts.get(), number }
     }
 
+    fn random(&self, Client { host, start, number }: Client) -> Random {
+        Random::new(self.world.seed << 32 ^ u64::from(start) << 16 ^ u64::from(host) << 8 ^ u64::from(number))
+    }
+
+    /// Whatever of it is refused: in the end all must agree on which topic there is.
+    async fn churn(self: Rc<Self>, broker: Broker) {
+        let mut random = self.random(self.client(WRITERS));
+        while self.world.is_writing.get() {
+            match (broker.topic(SCRATCH).open(), random.below(4)) {
+                (Err(_), _) | (_, 0) => _ = create_topic(&broker, SCRATCH, config()).await,
+                (Ok(topic), 1) => _ = delete_topic(&broker, &topic).await,
+                (Ok(topic), _) => {
+                    let Ok(mut producer) = topic.producer_builder().linger(Duration::ZERO).build() else { continue };
+                    (0..PARTITIONS).for_each(|at| _ = producer.send_nowait(Record::new("x").partition(at)));
+                }
+            }
+            sleep(Duration::from_millis(random.below(6000))).await;
+        }
+    }
+
+    /// Which of those topics it has.
+    pub(crate) fn scratch(&self) -> Option<TopicId> {
+        Some(self.broker.borrow().as_ref()?.topic(SCRATCH).open().ok()?.id())
+    }
+
+    pub(crate) fn cluster(&self) -> Option<ClusterHandle> {
+        self.broker.borrow().as_ref()?.cluster().ok()
+    }
+
     async fn write(&self, topic: &Topic, client: Client) -> headwater::Result<()> {
-        let Client { host, start, number } = client;
-        let mut random =
-            Random::new(self.world.seed << 32 ^ u64::from(start) << 16 ^ u64::from(host) << 8 ^ u64::from(number));
+        let mut random = self.random(client);
         let mut producer = topic.producer_builder().linger(Duration::ZERO).build()?;
         let mut count = 0;
         while self.world.is_writing.get() {
@@ -236,18 +266,18 @@ impl Host {
             || self.writers.get() == 0
                 && self.reader.get().is_some()
                 && *self.seen.borrow() == *self.world.ends.borrow()
-                && self.cluster.borrow().as_ref().is_some_and(|cluster| is_placed(&cluster.status()))
+                && self.cluster().is_some_and(|cluster| is_placed(&cluster.status()))
     }
 
     /// Has its disk be slow, until it is started again.
     pub(crate) fn delay_syncs(&self, by: Duration) {
-        self.cluster.borrow().iter().for_each(|cluster| delay_syncs(cluster, by));
+        self.cluster().iter().for_each(|cluster| delay_syncs(cluster, by));
     }
 
     /// Says how far it is, of one that should be further.
     pub(crate) fn complain(&self) {
         let (seen, ends) = (self.seen.borrow(), self.world.ends.borrow());
-        let status = self.cluster.borrow().as_ref().map(ClusterHandle::status);
+        let status = self.cluster().as_ref().map(ClusterHandle::status);
         let writers = self.writers.get();
         self.world.trouble(format!(
             "host {} hangs: {writers} writers wait, its reader has seen {seen:?} of {ends:?}; {status:#?}",
@@ -263,12 +293,16 @@ async fn topic(broker: &Broker) -> headwater::Result<Topic> {
             Err(Error::UnknownTopic { .. }) => {}
             opened => return opened,
         }
-        let mut config = TopicConfig::default();
-        (config.partitions, config.segment_bytes, config.max_message_bytes) = (PARTITIONS, SEGMENT_BYTES, 16_000);
         // Somebody else may have made it, or nobody could.
-        let _ = create_topic(broker, TOPIC, config).await;
+        let _ = create_topic(broker, TOPIC, config()).await;
         sleep(Duration::from_millis(100)).await;
     }
+}
+
+fn config() -> TopicConfig {
+    let mut config = TopicConfig::default();
+    (config.partitions, config.segment_bytes, config.max_message_bytes) = (PARTITIONS, SEGMENT_BYTES, 16_000);
+    config
 }
 
 /// A value, and bytes that follow from it.

@@ -241,7 +241,7 @@ impl Life {
         // First, so that what is dropped has no disk to put things in order on.
         machine.cut_power();
         self.sim.crash(host.name);
-        host.cluster.take();
+        host.broker.take();
         Some(what(&machine, self.random.next()))
     }
 
@@ -423,10 +423,14 @@ impl Life {
             self.pass();
         }
         for host in self.hosts.iter().filter(|host| host.is_on.get()) {
-            if let Some(failure) = host.cluster.borrow().as_ref().and_then(|cluster| cluster.status().failure) {
+            if let Some(failure) = host.cluster().and_then(|cluster| cluster.status().failure) {
                 self.world.trouble(format!("host {} has given up: {failure}", host.name));
             }
             host.reader.get().into_iter().for_each(|reader| self.world.note(Event::Ended(reader)));
+        }
+        let scratch: Vec<_> = self.hosts.iter().filter(|host| host.is_on.get()).map(|host| host.scratch()).collect();
+        if scratch.windows(2).any(|pair| pair[0] != pair[1]) {
+            self.world.trouble(format!("the hosts have different topics under one name: {scratch:?}"));
         }
         let found = violations(&self.world.history.borrow());
         found.iter().take(10).for_each(|violation| self.world.trouble(format!("{violation:?}")));
