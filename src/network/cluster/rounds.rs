@@ -166,17 +166,18 @@ async fn arrange(node: Arc<Node>, id: NodeId) {
 async fn propose(node: Arc<Node>, shard: ShardId) {
     let Some(Identity { node: id, incarnation, .. }) = node.accepted() else { return };
     let clock = node.registry().home().clock.clone();
-    let first_ledger = &node.shard(0).ledger;
     let line = node.proposals().line(shard);
     for number in 1.. {
         let asked = line.take().await;
         let items = asked.iter().map(|asked| asked.item.clone()).collect();
         let late = asked[0].since + node.proposals().patience();
-        let mut after = first_ledger.applied().index().max(node.proposals().line(0).told());
-        if shard != 0 {
-            // T-2. Who is late asks for nothing.
-            after = after.max(timeout_at(late, first_ledger.catalog().until_horizon()).await.unwrap_or(0));
-        }
+        let after = match shard {
+            0 => 0,
+            // Who is late asks for nothing.
+            _ => {
+                timeout_at(late, node.shard(0).ledger.prerequisite(node.proposals().line(0).told())).await.unwrap_or(0)
+            }
+        };
         let command = Command { origin: Origin { node: id, incarnation, number }, at: clock.now().0, after, items };
         let decided = node.have_decided(shard, command, late).await.map(|(entry, decided)| (entry.index, decided));
         if let Ok((index, _)) = &decided {

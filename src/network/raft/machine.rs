@@ -55,6 +55,8 @@ pub(crate) struct Ledger {
     listed: Arc<Progress>,
     /// How far this one is.
     applied: Arc<Progress>,
+    /// In the first shard, its last entry that others may count on: any but records for the users' topics.
+    binding: Progress,
     /// How far the checkpoint on the disk is.
     noted: Arc<Progress>,
     /// Held while one is written: an older one takes no newer one's place.
@@ -135,6 +137,7 @@ impl Ledger {
             places,
             listed,
             applied: progress,
+            binding: Progress::new(index),
             noted,
             noting: Mutex::default(),
             state,
@@ -161,6 +164,13 @@ impl Ledger {
     /// How far it is.
     pub(crate) fn applied(&self) -> &Arc<Progress> {
         &self.applied
+    }
+
+    /// What a command of another shard has to wait for, if its sender was told of the first shard's entries up to `told`.
+    /// No more than that: followers hear of a commit a millisecond or two after the sender.
+    pub(crate) async fn prerequisite(&self, told: u64) -> u64 {
+        let horizon = self.catalog.until_horizon().await; // T-2
+        horizon.max(if self.applied.index() < told { told } else { self.binding.index() })
     }
 
     /// How far its checkpoint on the disk is.
@@ -211,6 +221,9 @@ impl Ledger {
 
     /// Does what an entry says.
     async fn apply(&self, entry: Entry) -> Result<Decided> {
+        if self.shard == 0 && !self.is_only_records(&entry) {
+            self.binding.advance(entry.log_id.index);
+        }
         let decided = match entry.payload {
             EntryPayload::Blank => Decided::default(),
             EntryPayload::Membership(membership) => {
@@ -230,6 +243,14 @@ impl Ledger {
         self.state.lock().applied = Some(entry.log_id);
         self.applied.advance(entry.log_id.index);
         Ok(decided)
+    }
+
+    fn is_only_records(&self, entry: &Entry) -> bool {
+        let EntryPayload::Normal(command) = &entry.payload else { return false };
+        let state = self.state.lock();
+        let is_users =
+            |at| state.open.get(&place(at)).is_some_and(|open| !open.name().topic.as_str().starts_with("__"));
+        command.items.iter().all(|item| matches!(item, Item::Append { place: at, .. } if is_users(*at)))
     }
 
     async fn decide(&self, command: Command) -> Result<Decided> {
@@ -528,6 +549,7 @@ impl Ledger {
         *self.members.lock() = checkpoint.members.clone();
         *self.placement.lock() = checkpoint.placement.clone();
         drop(state);
+        self.binding.advance(checkpoint.index());
         self.applied.advance(checkpoint.index());
         Ok(())
     }
