@@ -36,7 +36,7 @@ fn addresses(count: usize) -> Vec<String> {
 }
 
 fn open(name: &str, address: &str, seeds: &[String]) -> Broker {
-    let cluster = Cluster::new(name, address).seeds(seeds).bootstrap_expect(seeds.len() as u32).insecure();
+    let cluster = Cluster::new(name, address).seeds(seeds).bootstrap_expect(seeds.len().max(1) as u32).insecure();
     Broker::builder().in_memory().cluster(cluster).open().expect("a node")
 }
 

@@ -298,3 +298,21 @@ fn every_shard_lets_go_of_the_files_of_a_deleted_topic() {
     node.delete_topic("orders").expect("deleted");
     until("its files to go", || !is_mapped());
 }
+
+/// Both panicked: "cannot start a runtime from within a runtime".
+#[test]
+fn a_node_and_a_visitor_are_opened_and_dropped_in_a_task() {
+    use tokio::runtime::Builder;
+    for mut runtime in [Builder::new_current_thread(), Builder::new_multi_thread()] {
+        runtime.enable_all().build().expect("a runtime").block_on(async {
+            let node = open("a", "127.0.0.1:0", &[]);
+            sent(&node.topic("orders").create().expect("made"), 0..3);
+            until("it to be a member", || !status(&node).members.is_empty());
+            let address = status(&node).members.remove(0).address;
+            let visitor = Broker::connect([&address]).insecure().open().expect("let in");
+            assert_eq!(numbers(&visitor, "orders", 3), [0, 1, 2]);
+            let twin = Broker::builder().in_memory().cluster(Cluster::new("b", address).insecure()).open();
+            assert!(matches!(twin, Err(Error::Listen { .. })), "{twin:?}");
+        });
+    }
+}

@@ -11,6 +11,7 @@ use crate::error::{Error, Result};
 use crate::group::inquiry::{Findings, Inquiry};
 use crate::group::post::Post;
 use crate::network::cluster::carrier::{Courier, carry, inquire};
+use crate::network::cluster::routes::Routes;
 use crate::ring::Notify;
 use crate::sync::plain::Mutex;
 use crate::time::Deadline;
@@ -46,11 +47,38 @@ impl Drop for Finder {
     }
 }
 
-/// A runtime of its own.
+/// Makes a runtime of its own, and waits until something has started there.
 ///
 /// # Errors
-/// [`Error::Listen`] if the system gives no threads.
-pub(crate) fn runtime(address: &str) -> Result<Runtime> {
+/// Those of `starting`; [`Error::Listen`] if the system gives no threads.
+pub(crate) fn start<T: Send>(address: &str, starting: impl Future<Output = Result<T>> + Send) -> Result<(T, Runtime)> {
+    outside_of_tasks(|| {
+        let runtime = runtime(address)?;
+        Ok((runtime.block_on(starting)?, runtime))
+    })
+}
+
+/// Does what tokio refuses, with a panic, in a task: the program may have a runtime too.
+fn outside_of_tasks<R: Send>(work: impl FnOnce() -> R + Send) -> R {
+    if Handle::try_current().is_err() {
+        return work();
+    }
+    std::thread::scope(|scope| scope.spawn(work).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// Ends a runtime whose tasks were told to. One that has waited for the disk goes on to its next `await`, and would panic
+/// there if the timers were gone.
+fn wind_up(runtime: Runtime, routes: &Routes, patience: Duration) {
+    let late = Deadline::after(patience);
+    while runtime.metrics().num_alive_tasks() > 0 && late.left().is_some() {
+        routes.hang_up();
+        // Nobody tells of the last one's end.
+        std::thread::park_timeout(Duration::from_millis(1));
+    }
+    runtime.shutdown_timeout(patience);
+}
+
+fn runtime(address: &str) -> Result<Runtime> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let mut builder = Builder::new_multi_thread();
     // Half of the cores: a decision is many short steps, and each that wakes another thread costs more than it does.
@@ -103,7 +131,7 @@ impl Crew {
     }
 
     /// Ends all that runs, once; `before` is what is to be done first, on the runtime if that is its own.
-    pub(crate) fn end(&self, patience: Duration, before: impl FnOnce(Option<&Runtime>)) -> bool {
+    pub(crate) fn end(&self, routes: &Routes, patience: Duration, before: impl FnOnce(Option<&Runtime>)) -> bool {
         if self.tasks.lock().is_empty() {
             return false;
         }
@@ -111,8 +139,40 @@ impl Crew {
         before(runtime.as_ref());
         drop(std::mem::take(&mut *self.tasks.lock()));
         if let Some(runtime) = runtime {
-            runtime.shutdown_timeout(patience);
+            outside_of_tasks(|| wind_up(runtime, routes, patience));
         }
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+
+    use super::*;
+    use crate::network::raft::runtime::blocking;
+
+    /// Tells, when it is dropped, whether that is by a panic.
+    struct Witness(std::sync::mpsc::Sender<bool>);
+
+    impl Drop for Witness {
+        fn drop(&mut self) {
+            self.0.send(std::thread::panicking()).expect("the test waits");
+        }
+    }
+
+    #[test]
+    fn a_task_that_waits_for_the_disk_at_the_end_does_not_panic() {
+        let ((crew, runtime), (tell, told)) = (start("", async { Ok(Crew::new()) }).expect("started"), channel());
+        crew.own(runtime);
+        crew.spawn(async move {
+            let witness = Witness(tell);
+            witness.0.send(false).expect("the test waits");
+            blocking(|| std::thread::sleep(Duration::from_millis(200)));
+            tokio::time::sleep(Duration::from_secs(600)).await;
+        });
+        told.recv().expect("it has begun");
+        crew.end(&Routes::nowhere(), Duration::from_secs(60), |_| ());
+        assert_eq!(told.recv(), Ok(false));
     }
 }

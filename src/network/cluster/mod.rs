@@ -105,8 +105,8 @@ impl NodeBuilder {
     pub fn open(self) -> Result<Broker> {
         self.cluster.check()?;
         let broker = self.broker.for_node().open()?;
-        let runtime = crew::runtime(&self.cluster.address)?;
-        let running = runtime.block_on(Running::start(&broker, &self.cluster, Arc::new(Sockets)))?;
+        let (running, runtime) =
+            crew::start(&self.cluster.address, Running::start(&broker, &self.cluster, Arc::new(Sockets)))?;
         running.crew.own(runtime);
         broker.attached(|| Membership(Arc::clone(&running.node) as _));
         let node = Arc::clone(&running.node);
@@ -323,7 +323,7 @@ impl Attached for Running {
 impl Running {
     /// Waits for answers that are still to come, and then ends everything that writes here.
     fn stop(&self, patience: Duration) {
-        let has_ended = self.crew.end(END_WAIT, |runtime| {
+        let has_ended = self.crew.end(self.node.routes(), END_WAIT, |runtime| {
             // On somebody else's runtime this may be the thread that has to answer.
             if let Some(runtime) = runtime {
                 self.node.proposals().wait_answered(Deadline::after(patience));

@@ -9,6 +9,7 @@ use crossbeam::channel;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::config::Start;
@@ -46,6 +47,8 @@ pub(crate) struct Routes {
     /// Bytes that may lie ready for a reader.
     ahead: usize,
     handle: Handle,
+    /// What is done for readers. Guards only itself.
+    tasks: Mutex<JoinSet<()>>,
     /// Guards only itself.
     known: Mutex<Known>,
     /// Somebody was not answered: perhaps others know more.
@@ -65,17 +68,30 @@ pub(crate) struct Known {
 impl Routes {
     /// Runs on the current runtime.
     pub(crate) fn new(peers: Peers, seeds: Vec<String>, patience: Duration, ahead: usize) -> Arc<Self> {
-        let (known, doubt) = Default::default();
+        let (tasks, known, doubt) = Default::default();
         Arc::new(Self {
             peers,
             seeds,
             patience,
             ahead,
             handle: Handle::current(),
+            tasks,
             known,
             doubt,
             hauls: Semaphore::new(HAULS),
         })
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let mut tasks = self.tasks.lock();
+        while tasks.try_join_next().is_some() {}
+        tasks.spawn_on(task, &self.handle);
+    }
+
+    /// Ends what is under way, and closes all connections.
+    pub(crate) fn hang_up(&self) {
+        self.tasks.lock().abort_all();
+        self.peers.hang_up();
     }
 
     /// How long somebody waits for the cluster at most.
@@ -187,7 +203,7 @@ impl Routes {
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
         let (sender, receiver) = channel::bounded(1);
-        self.handle.spawn(async move {
+        self.spawn(async move {
             // Who has asked waits for it.
             let _ = sender.send(work.await);
         });
@@ -212,7 +228,7 @@ impl Source for Afar {
 
     fn feed(&self, feed: Arc<Feed>) {
         let fed = Fed(feed);
-        self.routes.handle.spawn(self.clone().fetch(fed));
+        self.routes.spawn(self.clone().fetch(fed));
     }
 
     fn offset_of(&self, start: Start) -> Result<Told<Offset>> {

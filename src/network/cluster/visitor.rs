@@ -137,8 +137,7 @@ impl VisitorBuilder {
             return Err(refuse("read_ahead", read_ahead.to_string(), "1 byte to 64 MiB are allowed"));
         }
         let broker = Broker::builder().in_memory().max_topics(usize::MAX).open()?;
-        let runtime = crew::runtime(&first)?;
-        let visitor = runtime.block_on(async {
+        let (visitor, runtime) = crew::start(&first, async {
             let peers = Peers::new(Arc::new(Sockets), Hello { cluster: 0, node: Hello::VISITOR }, security);
             let fs = Arc::clone(&broker.registry().home().fs);
             Visitor::start(&broker, Guide::new(fs, Routes::new(peers, seeds, patience, read_ahead as usize))).await
@@ -179,7 +178,7 @@ impl Visitor {
     }
 
     fn stop(&self, patience: Duration) {
-        self.crew.end(END_WAIT, |_| {
+        self.crew.end(&self.guide.routes, END_WAIT, |_| {
             self.guide.proposals().wait_answered(Deadline::after(patience));
             self.guide.proposals().end(&Error::Closed { what: "the broker" });
         });

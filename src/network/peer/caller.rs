@@ -74,6 +74,11 @@ impl Peers {
         *self.0.state.lock() = State { hello, links: Default::default() };
     }
 
+    /// Closes all connections. Who waits for an answer there waits in vain.
+    pub(crate) fn hang_up(&self) {
+        self.0.state.lock().links = Default::default();
+    }
+
     /// Sends a request to whoever listens at `address` and waits for the answer, from within the runtime. Requests
     /// overtake each other. If the future is dropped, or `timeout` has passed, the other side is told to stop.
     ///
