@@ -1,4 +1,4 @@
-"""Three nodes, some of which are killed in turn while clients are at work: nothing is lost, doubled or out of order, and
+"""Three or five nodes, some of which are killed in turn while clients are at work: nothing is lost, doubled or out of order, and
 no transaction is read in part.
 
 It starts its own brokers: HEADWATER names the program. What it prints is described in scenarios.py.
@@ -27,6 +27,7 @@ class Node:
         self.listen = listen
         self.command = [os.environ["HEADWATER"], "serve", "--dir", os.path.join(place, name), "--listen", listen]
         self.command += ["--node", name, "--cluster", peer, "--seeds", seeds, "--cluster-insecure"]
+        self.command += ["--replication-factor", "3"]
         self.start()
 
     def start(self):
@@ -79,11 +80,12 @@ def consume(servers, seen, stop):
     consumer.close()
 
 
-def cluster(work):
-    """Has three nodes while something is done with them."""
+def cluster(work, count=3):
+    """Has so many nodes while something is done with them."""
     with tempfile.TemporaryDirectory() as place:
-        peers, ports = addresses(3), addresses(3)
-        nodes = [Node(name, place, *at, ",".join(peers)) for name, *at in zip("abc", ports, peers)]
+        free = addresses(2 * count)
+        peers, ports = free[:count], free[count:]
+        nodes = [Node(name, place, *at, ",".join(peers)) for name, *at in zip("abcde", ports, peers)]
         try:
             work(nodes, ",".join(ports))
         finally:
@@ -93,7 +95,7 @@ def cluster(work):
 
 def make_orders(servers):
     admin = AdminClient({"bootstrap.servers": servers})
-    until(lambda: brokers(admin) == 3, "all nodes are there")
+    until(lambda: brokers(admin) == len(servers.split(",")), "all nodes are there")
     admin.create_topics([NewTopic("orders", PARTITIONS, 3)])["orders"].result(10)
     return admin
 
@@ -132,6 +134,23 @@ def killed_leaders(nodes, servers):
         wanted = list(enumerate(range(partition, RECORDS, PARTITIONS)))
         expect(seen[partition], wanted, f"what is in partition {partition}")
         expect(sent[partition], wanted, f"what the producer was told of partition {partition}")
+
+
+def killed_under_kcat(nodes, servers):
+    admin = make_orders(servers)
+    # -E: a broker that goes down is no reason to give up.
+    kcat = ["kcat", "-b", servers, "-t", "orders", "-p", "0", "-E"]
+    reader = subprocess.Popen(kcat + ["-C", "-o", "beginning", "-c", str(RECORDS)], stdout=subprocess.PIPE, text=True)
+    writer = subprocess.Popen(kcat + ["-P", "-X", "enable.idempotence=true"], stdin=subprocess.PIPE, text=True)
+    for number in range(RECORDS):
+        if number == RECORDS // 2:
+            leader(admin, nodes).kill()
+        print(number, file=writer.stdin, flush=True)
+        time.sleep(0.0005)
+    writer.stdin.close()
+    expect(writer.wait(), 0, "how the producer ended")
+    expect([int(line) for line in reader.stdout], list(range(RECORDS)), "what was read")
+    until(lambda: len(admin.list_topics("orders", 5).topics["orders"].partitions[0].isrs) == 2, "the dead one is missed")
 
 
 def transactional(servers):
@@ -202,4 +221,6 @@ def killed_under_transactions(nodes, servers):
 
 client("failover", f"{confluent_kafka.__version__}/librdkafka-{confluent_kafka.libversion()[0]}")
 scenario("killed_leaders", lambda: cluster(killed_leaders))
+scenario("killed_leaders_of_five", lambda: cluster(killed_leaders, 5), seconds=60)
+scenario("killed_under_kcat", lambda: cluster(killed_under_kcat), seconds=60)
 scenario("killed_under_transactions", lambda: cluster(killed_under_transactions), seconds=90)
