@@ -256,3 +256,22 @@ fn each_record_is_processed_once_though_the_coordinator_and_then_all_nodes_lose_
     });
     nodes.iter().for_each(|node| assert_each_once(node, 3 * PER_ROUND));
 }
+
+#[test]
+fn a_task_sends_and_commits_as_a_thread_does() {
+    let node = open(0, &addresses(1), &Simulated::memory());
+    sent(&topics(&node), 3..6);
+    let (mut member, mut producers) = (billing(&node).build().expect("a member"), producers(&node).expect("producers"));
+    tokio::runtime::Builder::new_current_thread().build().expect("a runtime").block_on(async {
+        large(&node, 3).send_async().await.expect("sent");
+        let mut read = 0;
+        while read < 3 {
+            let batch = member.poll_async().await.expect("polled");
+            read += batch.len();
+            let output = copies(&batch, &mut producers).expect("taken");
+            batch.commit_with_async(output).await.expect("committed");
+        }
+    });
+    assert_each_once(&node, 6);
+    assert_eq!(node.group("billing").offsets().expect("told").iter().map(|at| at.offset).sum::<u64>(), 3);
+}

@@ -1,10 +1,12 @@
 //! Groups, queues and named producers whose parts are on several nodes, while the node that coordinates them goes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use headwater::{Broker, Error, Record, Start, TopicPartition};
+use headwater::fs::Simulated;
+use headwater::fs::simulated::OpKind;
+use headwater::{Broker, Cluster, Error, Record, Start, TopicPartition};
 
 use super::{addresses, open, sent, until};
 
@@ -198,4 +200,33 @@ fn a_named_producer_that_moves_to_another_node_leaves_one_copy_of_each_record() 
             assert!(matches!(*refused.error, Error::ProducerFenced { .. }), "{refused}");
         }
     }
+}
+
+/// For the time of a decision it counted neither as a group that has committed, nor as one that has not.
+#[test]
+fn what_a_group_needs_stays_though_its_first_commit_comes_during_the_housekeeping() {
+    let (disk, stall) = (Simulated::memory(), Arc::new(Mutex::new(())));
+    let node = Broker::builder().fs(disk.clone()).data_dir("/data").min_free_bytes(0);
+    let node = node.cluster(Cluster::new("a", "127.0.0.1:0").insecure()).open().expect("a node");
+    let orders = node.topic("orders").segment_bytes(64 << 10).create().expect("made");
+    orders.alter(|config| config.retention.until_consumed = true).expect("altered");
+    let mut producer = orders.producer().expect("a producer");
+    (0..50).for_each(|_| _ = producer.send(Record::new(&[7; 4000])).expect("sent"));
+    let slow = node.consumer("slow", Start::Earliest).topics(["orders"]).max_poll_records(1);
+    let mut slow = slow.build().expect("a member");
+    let first = slow.poll(Duration::from_secs(30)).expect("polled").expect("there are some");
+    let theirs = Arc::clone(&stall);
+    disk.on_operation(move |_, operation| drop((operation.kind == OpKind::SyncData).then(|| theirs.lock())));
+    // Nothing tells when each has come to wait. Where one is late, nothing is found.
+    let let_it_begin = || std::thread::sleep(Duration::from_millis(300));
+    std::thread::scope(|scope| {
+        let _stalled = stall.lock();
+        scope.spawn(|| node.group("fast").reset(Start::Latest, ["orders"]).expect("set"));
+        let_it_begin();
+        scope.spawn(|| node.housekeep().expect("kept"));
+        let_it_begin();
+        scope.spawn(|| first.commit().expect("committed"));
+        let_it_begin();
+    });
+    assert!(orders.offsets(0).expect("told").contains(&1));
 }

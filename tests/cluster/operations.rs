@@ -316,3 +316,23 @@ fn a_node_and_a_visitor_are_opened_and_dropped_in_a_task() {
         });
     }
 }
+
+/// A node on which the deletion came first took "closed" for a failure of its own, and gave up.
+#[test]
+fn topics_are_deleted_while_somebody_sends_to_them() {
+    let seeds = addresses(3);
+    let nodes: Vec<_> = NAMES.iter().zip(&seeds).map(|(name, address)| open(name, address, &seeds)).collect();
+    for _ in 0..20 {
+        let orders = &nodes[0].topic("orders").partitions(3).segment_bytes(64 << 10).create().expect("made");
+        std::thread::scope(|scope| {
+            for partition in 0..3 {
+                let mut producer = orders.producer().expect("a producer");
+                let mut send = move || producer.send(Record::new(&[7; 9000]).partition(partition)).is_ok();
+                assert!(send());
+                scope.spawn(move || while send() {});
+            }
+            nodes[0].delete_topic("orders").expect("deleted");
+        });
+        nodes.iter().for_each(|node| assert_eq!(status(node).failure, None));
+    }
+}

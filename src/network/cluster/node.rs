@@ -167,11 +167,9 @@ impl Node {
             }
             let identity = Identity { incarnation: identity.incarnation + 1, is_alone: false, ..identity };
             identity.write(home)?;
-            let first = Ledger::open(&self.registry, 0, None)?;
-            let listed = &Arc::clone(first.applied());
-            let mut ledgers = vec![first];
+            let mut ledgers = vec![Ledger::open(&self.registry, 0, None)?];
             for shard in 1..identity.shards {
-                ledgers.push(Ledger::open(&self.registry, shard, Some(listed))?);
+                ledgers.push(Ledger::open(&self.registry, shard, Some(&ledgers[0]))?);
             }
             let locality = |shard| if identity.remote.contains(&shard) { Locality::Remote } else { Locality::Local };
             self.proposals

@@ -65,6 +65,26 @@ pub async fn delete_topic(broker: &Broker, topic: &Topic) -> Result<()> {
     broker.cluster()?.node()?.decide(0, change.into()).await.map(drop)
 }
 
+/// Changes a topic's settings, as [`Topic::alter`] does, but for trying again where another change came first.
+///
+/// # Errors
+/// As there.
+pub async fn alter_topic(broker: &Broker, topic: &Topic, after: TopicConfig) -> Result<()> {
+    let change =
+        Change::Alter { name: topic.name().clone(), id: topic.id(), before: topic.config(), after: after.into() };
+    broker.cluster()?.node()?.decide(0, change.into()).await.map(drop)
+}
+
+/// Lets go of a partition's first records, as [`Topic::delete_records_before`] does.
+///
+/// # Errors
+/// As there.
+pub async fn delete_records_before(broker: &Broker, topic: &Topic, partition: u32, before: u64) -> Result<()> {
+    let (cluster, place) = (broker.cluster()?, (topic.id(), partition));
+    let shard = topic.partition(partition)?.replicated().map_or(0, |replicated| replicated.shard);
+    cluster.node()?.decide(shard, Change::Trim { place, before }.into()).await.map(drop)
+}
+
 /// Has a member leave, as [`ClusterHandle::remove`](crate::ClusterHandle::remove) does.
 ///
 /// # Errors

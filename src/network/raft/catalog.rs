@@ -6,6 +6,8 @@
 //! - T-1: what comes of a change follows from the catalog alone (M-1). The list follows, unless it is further already.
 //! - T-2: who sends to a topic of the list names an entry by which it was made. A replica that is not so far would refuse
 //!   records that the others take.
+//! - T-3: the checkpoint of another shard names an entry by which the topics were deleted that it has forgotten. Before that
+//!   entry their later records would get other offsets.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +30,7 @@ pub(crate) struct Catalog {
     registry: Arc<Registry>,
     /// Guards only itself.
     topics: Mutex<Topics>,
-    /// By this entry all partitions of the broker's list were made; 0 while none is known.
+    /// The broker's list has the partitions that there were after this entry; 0 while none is known.
     horizon: Progress,
 }
 
@@ -44,7 +46,7 @@ impl Catalog {
         Ok(catalog)
     }
 
-    /// An entry by which all partitions of the broker's list were made (T-2), if one is known yet.
+    /// An entry that the broker's list is not ahead of (T-2, T-3), if one is known yet.
     pub(crate) fn horizon(&self) -> Option<u64> {
         Some(self.horizon.index()).filter(|index| *index > 0)
     }
@@ -55,7 +57,7 @@ impl Catalog {
         self.horizon.index()
     }
 
-    /// An entry is about to be done that may make partitions.
+    /// An entry is about to be done that may change the list.
     pub(crate) fn note_coming(&self, index: u64) {
         if self.horizon().is_some() {
             self.horizon.advance(index);
@@ -67,7 +69,11 @@ impl Catalog {
         let is_decided = |(name, listed): &(TopicName, Entry)| {
             self.find(name, listed.id).is_some_and(|config| config.partitions >= listed.config.partitions)
         };
-        if self.horizon().is_none() && self.registry.home().meta.topics().iter().all(is_decided) {
+        if self.horizon().is_some() {
+            return;
+        }
+        let (list, count) = (self.registry.home().meta.topics(), self.topics.lock().len());
+        if list.len() == count && list.iter().all(is_decided) {
             self.horizon.advance(index);
         }
     }
@@ -131,12 +137,12 @@ impl Catalog {
     /// As [`Registry::apply`].
     pub(crate) fn list_ahead(&self, checkpoint: &Checkpoint) -> Result<()> {
         let topics = topics_of(checkpoint)?;
+        self.horizon.advance(checkpoint.index());
         for (name, Entry { id, .. }) in self.registry.home().meta.topics() {
             if topics.get(&name).is_none_or(|entry| entry.id != id) {
                 self.registry.apply(&Change::Delete { name, id })?;
             }
         }
-        self.horizon.advance(checkpoint.index());
         for (name, Entry { id, config }) in topics {
             self.registry.apply(&Change::Create { name: name.clone(), id, config: Arc::clone(&config) })?;
             let topic = self.registry.topic(&name, Want::Open, &TopicConfig::default())?;

@@ -66,8 +66,8 @@ pub(crate) struct Ledger {
     supplier: OnceLock<Weak<dyn Supplier>>,
     /// Who belongs to the cluster, in the first shard. Guards only itself: heartbeats ask, and wait for no entry.
     members: Mutex<Members>,
-    /// Which topics there are, in the first shard.
-    catalog: Catalog,
+    /// The first shard's.
+    catalog: Arc<Catalog>,
     /// Where the shards are to be, in the first shard. Guards only itself.
     placement: Mutex<Placement>,
     /// Shared by those who write to the partitions; nothing is discarded under them.
@@ -116,21 +116,24 @@ impl Places {
 }
 
 impl Ledger {
-    /// The ledger of a shard as it was at its last checkpoint. `listed` is the first shard's, and `None` for that.
+    /// The ledger of a shard as it was at its last checkpoint. `first` is the first shard's, and `None` for that.
     ///
     /// # Errors
     /// As [`Checkpoint::read`].
-    pub(crate) fn open(registry: &Arc<Registry>, shard: ShardId, listed: Option<&Arc<Progress>>) -> Result<Arc<Self>> {
+    pub(crate) fn open(registry: &Arc<Registry>, shard: ShardId, first: Option<&Self>) -> Result<Arc<Self>> {
         let checkpoint = Checkpoint::read(registry.home(), shard)?;
         let (places, index) = (Arc::new(Places::new(&checkpoint)), checkpoint.index());
-        let catalog = Catalog::open(registry, &checkpoint)?;
+        let catalog = match first {
+            Some(first) => Arc::clone(&first.catalog),
+            None => Arc::new(Catalog::open(registry, &checkpoint)?),
+        };
         let Checkpoint { applied, membership, after, answered, members, visitors, placement, .. } = checkpoint;
         let unchecked = Mutex::new(places.points.lock().keys().copied().collect());
         let (progress, noted) = (Arc::new(Progress::new(index)), Arc::new(Progress::new(index)));
         let (open, buffer) = Default::default();
         let state = Mutex::new(State { applied, membership, after, answered, visitors, open, buffer, parcels_done: 0 });
         let members = Mutex::new(members);
-        let (registry, listed) = (Arc::clone(registry), listed.unwrap_or(&progress).clone());
+        let (registry, listed) = (Arc::clone(registry), Arc::clone(first.map_or(&progress, Self::applied)));
         Ok(Arc::new(Self {
             shard,
             registry,
@@ -193,7 +196,7 @@ impl Ledger {
         self.members.lock().clone()
     }
 
-    /// Which topics there are; known to the first shard.
+    /// Which topics there are.
     pub(crate) fn catalog(&self) -> &Catalog {
         &self.catalog
     }
@@ -231,7 +234,11 @@ impl Ledger {
                 Decided::default()
             }
             EntryPayload::Normal(command) => {
-                if command.items.iter().any(|item| matches!(item, Item::Create { .. } | Item::Alter { .. })) {
+                if command
+                    .items
+                    .iter()
+                    .any(|item| matches!(item, Item::Create { .. } | Item::Alter { .. } | Item::Delete { .. }))
+                {
                     self.catalog.note_coming(entry.log_id.index);
                 }
                 self.decide(command).await?
@@ -314,7 +321,7 @@ impl Ledger {
             };
             self.space.until_there(take_up).await
         };
-        match completing.await {
+        match completing.await.map_err(|error| self.explain(at, error)) {
             // One that is not there is refused when something is appended to it.
             Err(Error::UnknownTopic { .. } | Error::TopicDeleted { .. } | Error::UnknownPartition { .. }) => {
                 self.unchecked.lock().remove(&at);
@@ -376,17 +383,32 @@ impl Ledger {
             self.unchecked.lock().insert(at);
         }
         for partition in partitions {
-            match partition.discard() {
-                Err(_) if self.registry.home().meta.name_of(partition.log().place().0).is_none() => {}
+            match partition.discard().map_err(|error| self.explain(partition.log().place(), error)) {
+                Err(Error::TopicDeleted { .. }) => {}
                 discarded => discarded?,
             }
         }
         Ok(true)
     }
 
+    /// What an error comes to that was met in a partition. The first shard may delete a topic at any moment, and whatever goes
+    /// wrong in it then is no failure of this node's.
+    fn explain(&self, (topic, _): Place, error: Error) -> Error {
+        let is_said = matches!(error, Error::UnknownTopic { .. } | Error::TopicDeleted { .. });
+        match is_said || self.registry.home().meta.name_of(topic).is_some() {
+            true => error,
+            false => Error::TopicDeleted { topic: topic.to_string() },
+        }
+    }
+
     /// Lets go of the partitions of topics that were deleted, whose files take room until then.
     pub(crate) fn forget_deleted(&self) {
-        let (mut state, there) = (self.state.lock(), self.registry.ids());
+        let mut state = self.state.lock();
+        // After a start the first shard may be about to make them once more.
+        if self.shard != 0 && self.listed.index() < state.after {
+            return;
+        }
+        let there = self.registry.ids();
         state.open.retain(|(topic, _), _| there.contains(topic));
         self.places.points.lock().retain(|(topic, _), _| there.contains(topic));
     }
@@ -433,7 +455,8 @@ impl Ledger {
             if let Change::Delete { id, .. } = &change {
                 state.open.retain(|(topic, _), _| topic != id);
             }
-            return self.catalog.apply(&change).map(u64::from);
+            let explain = |error| item.needs().into_iter().fold(error, |error, at| self.explain(at, error));
+            return self.catalog.apply(&change).map(u64::from).map_err(explain);
         }
         match item {
             Item::Append { place: at, expected, count, max_timestamp, batch } => {
@@ -445,10 +468,7 @@ impl Ledger {
                     let max_timestamp = Timestamp(max_timestamp);
                     partition.apply(expected, Appending { bytes: buffer, count, max_timestamp })
                 });
-                if let Err(Error::TopicDeleted { .. }) = &appended {
-                    state.open.remove(&at);
-                }
-                appended
+                appended.map_err(|error| self.explain(at, error))
             }
             Item::Atomic { expected, parcels } => self.append_all(state, expected, parcels),
             Item::Found { members } => Ok(u64::from(self.members.lock().found(members))),
@@ -512,10 +532,10 @@ impl Ledger {
             applied: state.applied,
             membership: state.membership.clone(),
             now: self.places.clock.now().0,
-            after: state.after,
+            after: state.after.max(self.catalog.horizon().unwrap_or(0)), // T-3
             partitions: points.into_iter().map(|((id, at), point)| Point::new((id.0, at), point)).collect(),
             answered: state.answered.clone(),
-            topics: self.catalog.listed(),
+            topics: if self.shard == 0 { self.catalog.listed() } else { Vec::new() },
             members: self.members(),
             visitors: state.visitors.clone(),
             placement: self.placement(),
@@ -534,7 +554,8 @@ impl Ledger {
         for point in &checkpoint.partitions {
             let at = place(point.place);
             self.places.points.lock().insert(at, point.replica());
-            match self.registry.partition(at).and_then(|partition| self.take_up(&mut state, at, &partition)) {
+            let taken_up = self.registry.partition(at).and_then(|partition| self.take_up(&mut state, at, &partition));
+            match taken_up.map_err(|error| self.explain(at, error)) {
                 // The first shard may be further here, and have deleted it.
                 Ok(_) | Err(Error::UnknownTopic { .. } | Error::TopicDeleted { .. }) => {}
                 Err(error) => return Err(error),
@@ -661,6 +682,9 @@ impl RaftStateMachine<Types> for Machine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
+        if self.0.shard != 0 {
+            self.0.catalog.until_horizon().await;
+        }
         let (checkpoint, dirty) = blocking(|| self.0.capture());
         Builder { ledger: Arc::clone(&self.0), checkpoint, dirty }
     }
@@ -697,7 +721,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
         let build = || {
             for (log, end) in &self.dirty {
-                match log.sync_here(*end) {
+                match log.sync_here(*end).map_err(|error| self.ledger.explain(log.place(), error)) {
                     Err(Error::TopicDeleted { .. }) => {}
                     synced => synced?,
                 }

@@ -19,7 +19,6 @@ use crate::fs::Simulated;
 use crate::network::raft::checkpoint::Checkpoint;
 use crate::network::raft::command::{Command, Item, Origin};
 use crate::network::raft::machine::{Ledger, Machine};
-use crate::network::raft::progress::Progress;
 use crate::network::raft::store::ShardLog;
 use crate::network::raft::wal::{Extent, Wal};
 use crate::network::raft::{Entry, LogId, ShardId, StorageError, Types, Vote};
@@ -56,15 +55,17 @@ fn log_and_machine_are_what_the_engine_expects() {
 /// Or whoever leads it again serves readers who have not heard of the transactions in it.
 #[test]
 fn a_shard_goes_on_from_a_checkpoint_when_the_first_one_is_as_far_as_it_was_then() {
-    let (broker, listed) = (broker(&Simulated::memory()), Arc::new(Progress::new(4)));
+    let broker = broker(&Simulated::memory());
+    let first = Ledger::open(broker.registry(), 0, None).expect("the ledger opens");
+    first.applied().advance(4);
     let home = broker.registry().home();
     home.make_dir(&home.dir.join("cluster")).expect("made");
     Checkpoint { after: 5, ..Checkpoint::default() }.write(home, 1).expect("written");
-    let mut machine = Machine(Ledger::open(broker.registry(), 1, Some(&listed)).expect("the ledger opens"));
+    let mut machine = Machine(Ledger::open(broker.registry(), 1, Some(&first)).expect("the ledger opens"));
     let mut applying = pin!(machine.apply([Entry { log_id: log_id(1, 1, 1), payload: EntryPayload::Blank }]));
     let mut context = Context::from_waker(Waker::noop());
     assert!(applying.as_mut().poll(&mut context).is_pending());
-    listed.advance(5);
+    first.applied().advance(5);
     assert!(applying.poll(&mut context).is_ready());
 }
 

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use headwater::fs::Simulated;
-use headwater::simulation::{create_topic, delay_syncs, delete_topic, open, remove, start};
+use headwater::simulation::{
+    alter_topic, create_topic, delay_syncs, delete_records_before, delete_topic, open, remove, start,
+};
 use headwater::time::Clock;
 use headwater::{Broker, Cluster, ClusterHandle, Error, Record, Start, Topic, TopicConfig, TopicId};
 use tokio::task::spawn_local;
@@ -19,7 +21,7 @@ use crate::placement::is_placed;
 use crate::random::Random;
 
 const TOPIC: &str = "orders";
-/// All hosts make it, send to it and delete it, again and again.
+/// All hosts make it, send to it, change it and delete it, again and again.
 const SCRATCH: &str = "scratch";
 const PARTITIONS: u32 = 3;
 /// Small, so that logs roll and are let go of all the time.
@@ -181,21 +183,29 @@ impl Host {
     async fn churn(self: Rc<Self>, broker: Broker) {
         let mut random = self.random(self.client(WRITERS));
         while self.world.is_writing.get() {
-            match (broker.topic(SCRATCH).open(), random.below(4)) {
+            match (broker.topic(SCRATCH).open(), random.below(8)) {
                 (Err(_), _) | (_, 0) => _ = create_topic(&broker, SCRATCH, config()).await,
                 (Ok(topic), 1) => _ = delete_topic(&broker, &topic).await,
+                (Ok(topic), 2) => {
+                    let mut grown = config();
+                    grown.partitions = topic.config().partitions + 1;
+                    let _ = alter_topic(&broker, &topic, grown).await;
+                }
+                (Ok(topic), 3) => _ = delete_records_before(&broker, &topic, 0, random.below(4)).await,
                 (Ok(topic), _) => {
                     let Ok(mut producer) = topic.producer_builder().linger(Duration::ZERO).build() else { continue };
-                    (0..PARTITIONS).for_each(|at| _ = producer.send_nowait(Record::new("x").partition(at)));
+                    (0..topic.config().partitions)
+                        .for_each(|at| _ = producer.send_nowait(Record::new("x").partition(at)));
                 }
             }
-            sleep(Duration::from_millis(random.below(6000))).await;
+            sleep(Duration::from_millis(random.below(4000))).await;
         }
     }
 
-    /// Which of those topics it has.
-    pub(crate) fn scratch(&self) -> Option<TopicId> {
-        Some(self.broker.borrow().as_ref()?.topic(SCRATCH).open().ok()?.id())
+    /// Which of those topics it has, and with how many partitions.
+    pub(crate) fn scratch(&self) -> Option<(TopicId, u32)> {
+        let topic = self.broker.borrow().as_ref()?.topic(SCRATCH).open().ok()?;
+        Some((topic.id(), topic.config().partitions))
     }
 
     pub(crate) fn cluster(&self) -> Option<ClusterHandle> {
@@ -280,7 +290,7 @@ impl Host {
         let status = self.cluster().as_ref().map(ClusterHandle::status);
         let writers = self.writers.get();
         self.world.trouble(format!(
-            "host {} hangs: {writers} writers wait, its reader has seen {seen:?} of {ends:?}; {status:#?}",
+            "host {} hangs: {writers} writers wait, its reader has seen {seen:?} of {ends:?}; {status:?}",
             self.name
         ));
     }
