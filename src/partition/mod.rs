@@ -195,7 +195,8 @@ impl Appender {
 
     fn write(&mut self, appending: Appending<'_>) -> Result<Offset> {
         let (count, len) = (appending.count, appending.bytes.len());
-        if let Some(base) = self.again {
+        // It stands at the end where a copy has failed.
+        if let Some(base) = self.again.take().filter(|base| *base != self.log.end()) {
             let end = base + u64::from(count);
             assert!(end <= self.log.end(), "a batch up to {end} lies across the end {} of a replica", self.log.end());
             self.again = Some(end).filter(|end| *end < self.log.end());

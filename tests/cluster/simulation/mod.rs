@@ -19,8 +19,8 @@ use headwater::simulation as net;
 
 use crate::report::{Row, setting};
 
-/// Seeds that have found something once.
-const KEPT: [u64; 0] = [];
+/// Seeds beyond the first 300, which run anyway, that have found something once.
+const KEPT: [u64; 2] = [538, 843];
 const TEST: &str = "simulation::whatever_happens_to_the_hosts_each_record_is_there_once_and_in_the_same_place_for_all";
 /// What a process says of its life: a number, and of what.
 const TALLY: &str = "tally ";
@@ -34,7 +34,7 @@ fn whatever_happens_to_the_hosts_each_record_is_there_once_and_in_the_same_place
     }
     let row = Row::begin(11, "hosts, disks, links and clocks of a cluster", "seeds");
     let wanted = setting("HEADWATER_SEEDS").unwrap_or(if cfg!(debug_assertions) { 4 } else { 300 });
-    let seed = |number: u64| KEPT.get(number as usize).copied().unwrap_or(number - KEPT.len() as u64);
+    let seed = |number: u64| KEPT.get(number as usize).copied().unwrap_or_else(|| number - KEPT.len() as u64);
     let name = |number| {
         let seed = seed(number);
         format!("HEADWATER_SEED={seed} cargo test --release --features network --test cluster whatever_happens")
