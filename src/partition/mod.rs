@@ -754,7 +754,10 @@ impl Partition {
         if self.log().remote().is_some() {
             self.local_log().end_deleted();
         }
-        self.gather();
+        // A sender may hold its batch while it waits for whoever deletes here. What lingers is refused when it is due.
+        if !self.is_replicated() {
+            self.gather();
+        }
         self.tell();
         self.news(Visibility::Committed).notify_all();
     }

@@ -257,3 +257,13 @@ fn who_does_not_lead_or_coordinate_says_so_and_all_agree_who_does() {
         named[0].is_some() && named.iter().all(|other| *other == named[0]) && nodes.iter().all(heard)
     });
 }
+
+/// Its consumers were told that there is nothing new, while others may have gone on.
+#[test]
+fn a_leader_without_a_majority_sends_its_clients_away() {
+    let mut nodes = open();
+    let leader = Client::of(&nodes).at_leader(|leader| Ok(fetch(leader, 0)?.map(|_| leader)));
+    nodes.retain(|(port, _)| port.addr() == leader);
+    until("it says so", || fetch(leader, 0).expect("it answers").is_err());
+    until("it names nobody", || Known::ask(leader).expect("it answers").leader.is_none());
+}

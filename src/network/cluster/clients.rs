@@ -55,7 +55,7 @@ impl Nodes for Node {
         let is_in_sync = |id: &NodeId| counted.contains(id) || outline.leader == Some(*id);
         let in_sync = outline.voters.iter().copied().filter(is_in_sync).map(wire_id).collect();
         let replicas = outline.voters.into_iter().map(wire_id).collect();
-        match outline.leader {
+        match outline.leader.filter(|leader| !self.is(*leader) || self.is_in_touch(shard)) {
             Some(leader) => Leadership { leader: Some(wire_id(leader)), epoch: epoch(outline.term), replicas, in_sync },
             // The term may be one in which nobody ever leads, and clients would not believe an earlier one after it.
             None => Leadership { leader: None, epoch: -1, replicas, in_sync },
@@ -63,7 +63,8 @@ impl Nodes for Node {
     }
 
     fn leads(&self, shard: u32) -> Option<i32> {
-        let metrics = self.rafts().get(shard as usize)?.metrics();
+        // One that is cut off believes that it leads, and its consumers would wait there for ever.
+        let metrics = self.rafts().get(shard as usize).filter(|_| self.is_in_touch(shard))?.metrics();
         let metrics = metrics.borrow();
         // A leader begins with an entry of its own, behind all that others have decided before.
         let has_begun = metrics.last_applied.is_some_and(|applied| applied.leader_id == metrics.vote.leader_id);

@@ -67,8 +67,8 @@ impl Custody {
         let (mut is_discarded, mut topics_seen) = (false, 0);
         loop {
             let topics = self.node.registry().version();
-            if std::mem::replace(&mut topics_seen, topics) != topics {
-                blocking(|| ledger.forget_deleted());
+            if topics != topics_seen && blocking(|| ledger.forget_deleted()) {
+                topics_seen = topics;
             }
             // After a start the placement is an old one: the leader knows better.
             if !self.is_remote() || self.is_wanted() && self.is_taken_in() {

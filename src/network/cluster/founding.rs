@@ -39,7 +39,7 @@ pub(crate) async fn settle(node: &Node) -> Result<Identity> {
     let founders = node.config().founders();
     let (attempt, mut has_met_a_member) = (node.draw() as u64, false);
     if founders == [address.clone()] && !node.config().is_address_new {
-        tokio::time::sleep(2 * census::INTERVAL).await; // N-2
+        tokio::time::sleep(3 * census::INTERVAL).await; // N-2
     }
     loop {
         let (mut new, mut refusal) = (Vec::new(), None);
@@ -72,7 +72,11 @@ pub(crate) async fn settle(node: &Node) -> Result<Identity> {
         let namesakes = new.windows(2).find(|pair| pair[0].0 == pair[1].0);
         if let Some([(name, one), (_, other)]) = namesakes {
             refusal = Some(format!("{one} and {other} are both named {name:?}: give one of them another name"));
-        } else if !has_met_a_member && new.len() == *expect as usize && new[0].0 == *name {
+        } else if !has_met_a_member
+            && !node.is_missed()
+            && new.len() == *expect as usize
+            && new[0] == (name.clone(), address.clone())
+        {
             let (cluster, shards) = (node.draw(), node.config().shards_for(new.len()));
             let charter = Charter { cluster, shards, node: 1 };
             return node.accept(Identity { founders: new, ..Identity::new(charter) });

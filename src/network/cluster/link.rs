@@ -1,7 +1,7 @@
 //! How the replicas of a shard reach each other: openraft's requests over the nodes' connections.
 
+use std::collections::BTreeMap;
 use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ use crate::network::peer::{Lane, Peers};
 use crate::network::raft::machine::Ledger;
 use crate::network::raft::wal::Wal;
 use crate::network::raft::{LogId, NodeId, ShardId, Types, Vote};
+use crate::sync::plain::Mutex;
 
 /// How long to leave a replica alone that could not be reached.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -43,9 +44,11 @@ pub(crate) struct Links {
     pub(crate) members: Arc<Ledger>,
     pub(crate) wal: Arc<Wal>,
     pub(crate) proposals: Arc<Proposals>,
+    pub(crate) answered_at: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
 }
 
 /// One shard's way to one node.
+#[derive(Debug)]
 pub(crate) struct Link {
     links: Links,
     target: NodeId,
@@ -60,10 +63,12 @@ pub(crate) struct Link {
 
 /// Entries on their way. The engine waits for a heartbeat's time, and then asks again: over a thin link, or to a slow disk,
 /// they would never arrive if they were sent anew.
+#[derive(Debug)]
 struct Flight {
     behind: Option<LogId>,
     last: LogId,
-    answer: Pin<Box<dyn Future<Output = Result<AppendEntriesResponse<NodeId>, AskError>> + Send + Sync>>,
+    /// One task: it comes to its end also where the engine asks no more.
+    answer: JoinSet<Result<AppendEntriesResponse<NodeId>, AskError>>,
 }
 
 type AskError<E = RaftError<NodeId>> = RPCError<NodeId, BasicNode, E>;
@@ -97,7 +102,11 @@ impl Links {
         let lane = if request.entries.is_empty() { Lane::Control } else { Lane::Bulk };
         let has_majority = self.proposals.line(self.shard).has_majority();
         let answer = self.ask(&address, lane, &Request::Append { replica, request, has_majority }, HAUL).await?;
-        of_engine(replica, answer)
+        let response: AppendEntriesResponse<NodeId> = of_engine(replica, answer)?;
+        if response.is_success() {
+            self.answered_at.lock().insert(replica.node, Instant::now());
+        }
+        Ok(response)
     }
 
     async fn ask<T: DeserializeOwned>(
@@ -166,14 +175,15 @@ impl Link {
                 flight
             }
             None => {
-                let answer = Box::pin(self.links.clone().append(self.address(), self.replica(), request));
+                let mut answer = JoinSet::new();
+                answer.spawn(self.links.clone().append(self.address(), self.replica(), request));
                 Flight { behind, last, answer }
             }
         };
         let sent = flight.last;
-        let answer = self.flight.insert(flight).answer.as_mut().await;
+        let answer = self.flight.insert(flight).answer.join_next().await.expect("it has its task");
         self.flight = None;
-        let response = answer?;
+        let response = answer.map_err(|error| NetworkError::new(&error))??;
         self.confirmed = response.is_success().then(|| (sent, Instant::now()));
         Ok(if response.is_success() && sent < last {
             AppendEntriesResponse::PartialSuccess(Some(sent))

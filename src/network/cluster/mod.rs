@@ -113,6 +113,7 @@ impl NodeBuilder {
         running.attach(&broker);
         if self.cluster.lost.is_some() {
             rewind_groups(&broker, &node)?;
+            node.routes().wait_here(close_the_past(Arc::clone(&node)))?;
         }
         Ok(broker)
     }
@@ -130,6 +131,21 @@ fn rewind_groups(broker: &Broker, node: &Node) -> Result<()> {
         late.left().ok_or(Error::Timeout { what: "going on alone", after: node.config().patience, way_out })?;
     }
     broker.groups()?.iter().try_for_each(|listed| broker.group(&listed.group).rewind_to_ends())
+}
+
+/// Has a checkpoint stand for the first shard's log so far.
+async fn close_the_past(node: Arc<Node>) -> Result<()> {
+    let (raft, last) = (&node.rafts()[0], node.shard(0).ledger.applied().index());
+    let closing = async {
+        while raft.metrics().borrow().purged.is_none_or(|purged| purged.index < last) {
+            // The engine passes over both while it is making one.
+            let _ = (raft.trigger().snapshot().await, raft.trigger().purge_log(last).await);
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    timeout(node.config().patience, closing)
+        .await
+        .map_err(|_| node.failure().unwrap_or_else(|| node.proposals().late()))
 }
 
 impl Broker {

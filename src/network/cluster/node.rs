@@ -200,15 +200,22 @@ impl Node {
         };
         let config = Arc::new(config.validate().expect("these numbers fit together"));
         let mut rafts = Vec::new();
-        for (shard, Shard { ledger, .. }) in (0..).zip(shards) {
+        for (shard, Shard { ledger, answered_at, .. }) in (0..).zip(shards) {
             if !identity.founders.is_empty() && wal.extent(shard).last.is_none() {
                 let first = first_entry(&identity.founders);
                 wal.space().until_there(|| wal.append(shard, [first.clone()])).await?;
             }
             let (peers, here, members) =
                 (self.peers.clone(), self.settings.address.clone(), Arc::clone(&shards[0].ledger));
-            let links =
-                Links { shard, peers, here, members, wal: Arc::clone(wal), proposals: Arc::clone(&self.proposals) };
+            let links = Links {
+                shard,
+                peers,
+                here,
+                members,
+                wal: Arc::clone(wal),
+                proposals: Arc::clone(&self.proposals),
+                answered_at: Arc::clone(answered_at),
+            };
             let noted = Some(Arc::clone(ledger.noted()));
             let log = ShardLog { wal: Arc::clone(wal), shard, node: identity.node, noted };
             let raft = Raft::new(identity.node, Arc::clone(&config), links, log, Machine(Arc::clone(ledger))).await;
@@ -381,6 +388,10 @@ impl Node {
         if self.settings.expect == 1 {
             *self.missed_by.lock() = Some(address);
         }
+    }
+
+    pub(crate) fn is_missed(&self) -> bool {
+        self.missed_by.lock().is_some()
     }
 
     /// A number that nobody has drawn before.

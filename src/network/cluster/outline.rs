@@ -87,7 +87,16 @@ impl Node {
             ServerState::Leader => Some(Duration::from_millis(millis_since_quorum_ack.unwrap_or(0))),
             _ => self.shard(shard).led_at.lock().map(|at| at.elapsed()),
         };
-        current_leader.is_some() && silence.is_some_and(|silence| silence < TRY)
+        let is_heard = silence.is_some_and(|silence| silence < TRY);
+        current_leader.is_some() && (is_heard || state == ServerState::Leader && self.is_answered(shard))
+    }
+
+    /// Whether most voters have answered lately. The engine hears of no heartbeat while entries are on their way.
+    fn is_answered(&self, shard: ShardId) -> bool {
+        let Outline { node, voters, .. } = self.own_outline(shard);
+        let answered_at = self.shard(shard).answered_at.lock();
+        let is_there = |id: &&NodeId| **id == node || answered_at.get(id).is_some_and(|at| at.elapsed() < TRY);
+        voters.iter().filter(is_there).count() > voters.len() / 2
     }
 
     /// Whether this node leads a shard, as far as it knows.

@@ -11,6 +11,7 @@
 //!   would ever come of what waits for them.
 //! - of a shard that the node has no replica of, the records are lost: its partitions go on empty.
 //! - before anybody can send, groups that were further than a log goes now are set to its end.
+//! - the topics are those that the node lists, which no entry need say. So nobody goes through those entries again.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use crate::config::Start;
 use crate::error::{Error, Result};
 use crate::log::remote::{Feed, Received, Source, Told};
-use crate::network::cluster::request::{Fault, HAUL, Request, TRY, decode, encode};
+use crate::network::cluster::request::{Fault, HAUL, Request, TRY, decode, encode, try_with};
 use crate::network::cluster::visit::{Portion, Visit};
 use crate::network::future::unless;
 use crate::network::peer::{CallError, Lane, Peers};
@@ -280,7 +280,9 @@ impl Afar {
                     if is_behind { (feed.ahead() as u32, Duration::ZERO) } else { (WAITED_BYTES, HOLD) };
                 let read = Visit::Read { place: self.place, from, bytes, hold_ms: hold.as_millis() as u32 };
                 let lane = if is_behind { Lane::Bulk } else { Lane::News };
-                routes.try_at(address, lane, &Request::Visit(read), HAUL).await
+                // The next batch may be much longer than what was asked for.
+                let patience = if failing.is_some() { HAUL } else { try_with(bytes as usize) + hold };
+                routes.try_at(address, lane, &Request::Visit(read), patience).await
             };
             let Some(answer) = unless(feed.until_left(), asking).await else { return };
             match answer.and_then(|answer| decode(&answer)) {

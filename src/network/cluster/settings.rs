@@ -81,7 +81,7 @@ impl Cluster {
     }
 
     /// How many nodes found the cluster together, if none is there: the first so many seeds, which must be the same for
-    /// all. Fewer wait. Default: 1, which on a fixed port first listens for two seconds whether a cluster misses it.
+    /// all. Fewer wait. Default: 1, which on a fixed port first listens for three seconds whether a cluster misses it.
     pub fn bootstrap_expect(mut self, nodes: u32) -> Self {
         self.expect = nodes;
         self

@@ -1,5 +1,6 @@
 //! What a node keeps for each shard, beside the engine's replica.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::RwLock;
@@ -21,6 +22,8 @@ pub(crate) struct Shard {
     pub(crate) heard: Mutex<Option<Outline>>,
     /// When a leader with a majority last spoke to the replica here.
     pub(crate) led_at: Mutex<Option<Instant>>,
+    /// When each of the others last answered it as their leader.
+    pub(crate) answered_at: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
     /// As of the last [census](crate::network::cluster::census).
     pub(crate) in_sync: Mutex<Vec<NodeId>>,
     /// Of a leader's checkpoint.
@@ -29,7 +32,7 @@ pub(crate) struct Shard {
 
 impl Shard {
     pub(crate) fn new(ledger: Arc<Ledger>) -> Self {
-        let (gate, heard, led_at, in_sync, shipment) = Default::default();
-        Self { ledger, gate, heard, led_at, in_sync, shipment }
+        let (gate, heard, led_at, answered_at, in_sync, shipment) = Default::default();
+        Self { ledger, gate, heard, led_at, answered_at, in_sync, shipment }
     }
 }

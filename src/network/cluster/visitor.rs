@@ -24,6 +24,7 @@ use crate::network::raft::ShardId;
 use crate::network::raft::checkpoint::{Checkpoint, Listed};
 use crate::network::raft::command::{Decided, Item, config};
 use crate::network::raft::machine::Places;
+use crate::network::raft::progress::Progress;
 use crate::network::raft::runtime::blocking;
 #[cfg(feature = "tls")]
 use crate::network::security::tls::Tls;
@@ -235,6 +236,8 @@ struct Mirror {
     registry: Arc<Registry>,
     /// How far the first shard was when the list was made.
     applied: watch::Sender<u64>,
+    /// The same, from before anybody can see the list (T-2).
+    horizon: Progress,
     /// How far it is to be for somebody who waits.
     wanted: watch::Sender<u64>,
 }
@@ -242,7 +245,13 @@ struct Mirror {
 impl Mirror {
     fn new(guide: &Arc<Guide>, registry: &Arc<Registry>) -> Arc<Self> {
         let (applied, wanted) = (watch::Sender::new(0), watch::Sender::new(0));
-        Arc::new(Self { guide: Arc::clone(guide), registry: Arc::clone(registry), applied, wanted })
+        Arc::new(Self {
+            guide: Arc::clone(guide),
+            registry: Arc::clone(registry),
+            applied,
+            horizon: Progress::new(0),
+            wanted,
+        })
     }
 
     /// Finds the cluster, and how many shards it has.
@@ -296,6 +305,7 @@ impl Mirror {
     fn show(&self, view: View) -> bool {
         let members = view.members.into_iter().collect();
         self.guide.routes.note(Known { cluster: view.cluster, members, leaders: view.leaders });
+        self.horizon.advance(view.applied);
         if let Some(topics) = view.topics {
             let entry = |Listed { name, id, config: settings }: Listed| -> Result<_> {
                 Ok((TopicName::new(&name)?, Entry { id: TopicId(id), config: config(&settings)? }))
@@ -350,7 +360,7 @@ impl Mirror {
     async fn have_decided(&self, shard: ShardId, number: u64, asked: &[Asked]) -> Result<Decided> {
         let guide = &self.guide;
         let items = asked.iter().map(|asked| asked.item.clone()).collect();
-        let (visitor, after) = (guide.visitor(), *self.applied.borrow());
+        let (visitor, after) = (guide.visitor(), self.horizon.index());
         let request = Request::Visit(Visit::Propose { shard, visitor, number, after, items });
         let accept = |proposed: Proposed| match proposed {
             Ok((entry, decided)) => Some(Ok((entry.index, decided))),

@@ -401,16 +401,17 @@ impl Ledger {
         }
     }
 
-    /// Lets go of the partitions of topics that were deleted, whose files take room until then.
-    pub(crate) fn forget_deleted(&self) {
+    /// Lets go of the partitions of topics that were deleted, whose files take room until then. Whether it could.
+    pub(crate) fn forget_deleted(&self) -> bool {
         let mut state = self.state.lock();
         // After a start the first shard may be about to make them once more.
         if self.shard != 0 && self.listed.index() < state.after {
-            return;
+            return false;
         }
         let there = self.registry.ids();
         state.open.retain(|(topic, _), _| there.contains(topic));
         self.places.points.lock().retain(|(topic, _), _| there.contains(topic));
+        true
     }
 
     /// Who makes good what is lost here.
