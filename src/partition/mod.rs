@@ -17,6 +17,7 @@ use std::time::Duration;
 use crate::batch::{BatchError, BatchView, has_producer};
 use crate::config::{Acks, Visibility};
 use crate::error::{Damage, Error, Result};
+use crate::log::fence::Fence;
 use crate::log::remote::Remote;
 use crate::log::segments::Freed;
 use crate::log::worker::Worker;
@@ -475,7 +476,9 @@ impl Partition {
         let is_here = || {
             let log = self.log();
             log.remote().inspect(|remote| remote.note(0..end));
-            (log.end() >= end).then_some(())
+            // Where the topic's deletion has come first, the batch never does.
+            let is_deleted = || matches!(log.fence(), Some(Fence::Deleted)) && !log.is_superseded();
+            (log.end() >= end || is_deleted()).then_some(())
         };
         let here = self.shared.appended.wait_asleep(Deadline::after(BEHIND_MAX), is_here);
         let way_out = "what was appended is safe; `cluster().status()` says how far behind this node is";

@@ -317,7 +317,8 @@ fn a_node_and_a_visitor_are_opened_and_dropped_in_a_task() {
     }
 }
 
-/// A node on which the deletion came first took "closed" for a failure of its own, and gave up.
+/// A node on which the deletion came first took "closed" for a failure of its own, and gave up. And the deletion
+/// waited for a sender that waited for it.
 #[test]
 fn topics_are_deleted_while_somebody_sends_to_them() {
     let seeds = addresses(3);
@@ -327,9 +328,17 @@ fn topics_are_deleted_while_somebody_sends_to_them() {
         std::thread::scope(|scope| {
             for partition in 0..3 {
                 let mut producer = orders.producer().expect("a producer");
-                let mut send = move || producer.send(Record::new(&[7; 9000]).partition(partition)).is_ok();
-                assert!(send());
-                scope.spawn(move || while send() {});
+                let mut send = move || {
+                    producer
+                        .send(Record::new(&[7; 9000]).partition(partition))
+                        .err()
+                        .map(|refused| refused.error.kind())
+                };
+                assert_eq!(send(), None);
+                scope.spawn(move || {
+                    let refusal = std::iter::repeat_with(send).flatten().next();
+                    assert!(matches!(refusal, Some("topic_deleted" | "unknown_topic")), "{refusal:?}");
+                });
             }
             nodes[0].delete_topic("orders").expect("deleted");
         });
