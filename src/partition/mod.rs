@@ -429,7 +429,6 @@ impl Partition {
     }
 
     /// How other hosts decide on it, if they have it too.
-    #[cfg(feature = "network")]
     pub(crate) fn replicated(&self) -> Option<&Replicated> {
         self.replicated.as_ref()
     }
