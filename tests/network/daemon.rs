@@ -188,7 +188,7 @@ fn a_lost_node_is_taken_out_and_the_last_resort_is_for_the_last_one() {
     assert_eq!(three.ask(0, "cluster remove c --json").1, "{\"node\":3,\"name\":\"c\",\"done\":\"removed\"}\n");
     assert_eq!(three.states(1), ["up"; 2]);
     assert_eq!(three.ask(0, "topics create orders").0, 0);
-    until("both have it", || three.ask(1, "topics list --json").1.contains("orders"));
+    until("both have it", || three.ask(1, "topics --json").1.contains("orders"));
 
     let lost = three.nodes(0)[0]["cluster"].as_str().expect("an id").to_owned();
     three.daemons.clear();

@@ -66,7 +66,7 @@ enum Command {
     /// Tells how a cluster is, and has nodes leave it
     Cluster(cluster::Cluster),
     /// Lists, describes, makes, alters and deletes topics
-    Topics(At<topics::Command>),
+    Topics(topics::Topics),
     /// Sends a record, or one for each line of the standard input
     Produce(produce::Produce),
     /// Writes the records of a topic

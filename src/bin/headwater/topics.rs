@@ -12,11 +12,19 @@ use crate::exit::Failure;
 use crate::output::{Output, Row};
 use crate::produce::pair;
 use crate::store::Store;
-use crate::target::{At, Missing};
+use crate::target::{Missing, Target};
+
+#[derive(Args)]
+pub(crate) struct Topics {
+    #[command(subcommand)]
+    command: Option<Command>,
+    #[command(flatten)]
+    target: Target,
+}
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Lists all topics
+    /// Lists all topics; the default
     List,
     /// Shows settings and partitions
     Describe { topic: String },
@@ -89,11 +97,12 @@ impl Row for Partition {
     }
 }
 
-pub(crate) fn topics(options: &At<Command>, output: &mut Output) -> Result<(), Failure> {
-    let missing = if matches!(options.command, Command::Create { .. }) { Missing::Made } else { Missing::Refused };
+pub(crate) fn topics(options: &Topics, output: &mut Output) -> Result<(), Failure> {
+    let command = options.command.as_ref().unwrap_or(&Command::List);
+    let missing = if matches!(command, Command::Create { .. }) { Missing::Made } else { Missing::Refused };
     let mut store = options.target.open(missing)?;
     let parse = |name: &String| TopicName::new(name).map_err(headwater::Error::from);
-    match &options.command {
+    match command {
         Command::List => {
             let mut listed = Vec::new();
             for topic in store.topics()? {
