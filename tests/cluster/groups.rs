@@ -215,6 +215,9 @@ fn what_a_group_needs_stays_though_its_first_commit_comes_during_the_housekeepin
     let slow = node.consumer("slow", Start::Earliest).topics(["orders"]).max_poll_records(1);
     let mut slow = slow.build().expect("a member");
     let first = slow.poll(Duration::from_secs(30)).expect("polled").expect("there are some");
+    // Whatever else would wait for the disk is done before.
+    node.group("fast").reset(Start::Earliest, ["orders"]).expect("set");
+    node.housekeep().expect("kept");
     let theirs = Arc::clone(&stall);
     disk.on_operation(move |_, operation| drop((operation.kind == OpKind::SyncData).then(|| theirs.lock())));
     // Nothing tells when each has come to wait. Where one is late, nothing is found.

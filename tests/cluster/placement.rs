@@ -286,11 +286,11 @@ fn one_and_a_slow_one(machines: &Machines) -> [Broker; 2] {
 /// It was told nothing more of the first shard, and could hand over no other.
 #[test]
 fn the_only_voter_leaves_while_its_heir_is_still_catching_up() {
-    let (machines, since) = (Machines::new(), Instant::now());
-    let [first, second] = one_and_a_slow_one(&machines);
+    let machines = Machines::new();
+    let ([first, second], since) = (one_and_a_slow_one(&machines), Instant::now());
     Reader::new(&second).read_to(50);
     first.cluster().expect("a cluster").leave(PATIENCE).expect("it left");
-    assert!(since.elapsed() > Duration::from_secs(7), "all came in {:?}", since.elapsed());
+    assert!(since.elapsed() > Duration::from_secs(5), "all came in {:?}", since.elapsed());
     send(&orders(&second), 50..51);
     Reader::new(&second).read_to(51);
 }
