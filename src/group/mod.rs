@@ -56,6 +56,8 @@ pub(crate) struct Groups {
     /// Read when the first group is joined, and anew whenever this host begins to coordinate. The list is locked under
     /// it.
     caretaker: Mutex<Option<Arc<Caretaker>>>,
+    /// Held while the offsets are read, which waits for other hosts.
+    opening: Mutex<()>,
     /// Who speaks for the members of a cluster's groups.
     carrier: OnceLock<Weak<dyn Carrier>>,
     /// Guards the list.
@@ -90,8 +92,8 @@ struct State {
 impl Groups {
     pub(crate) fn new(registry: Arc<Registry>, retention: Duration) -> Self {
         let timer = Arc::new(live::timer());
-        let (caretaker, carrier, state) = Default::default();
-        Self { registry, timer, retention, caretaker, carrier, state }
+        let (caretaker, opening, carrier, state) = Default::default();
+        Self { registry, timer, retention, caretaker, opening, carrier, state }
     }
 
     /// The committed offsets of all groups.
@@ -104,20 +106,38 @@ impl Groups {
 
     fn caretaker(&self) -> Result<Arc<Caretaker>> {
         self.heed_term();
-        let mut opening = self.caretaker.lock();
-        if let Some(caretaker) = &*opening {
-            return Ok(Arc::clone(caretaker));
+        let opening = self.opening.lock();
+        if let Some(caretaker) = self.caretaker.lock().clone() {
+            return Ok(caretaker);
         }
         let term = self.check_coordinates()?;
         let (registry, state) = (Arc::clone(&self.registry), Arc::clone(&self.state));
         let offsets = Arc::new(Offsets::open(&registry)?);
         let caretaker = Arc::new(Caretaker { registry, offsets, retention: self.retention, state, term });
-        *opening = Some(Arc::clone(&caretaker));
+        *self.caretaker.lock() = Some(Arc::clone(&caretaker));
         drop(opening);
         // From now on there may be some that expire.
         let chore: Weak<Caretaker> = Arc::downgrade(&caretaker);
         self.registry.home().housekeeper.take_on(chore);
         Ok(caretaker)
+    }
+
+    /// The same for who must not wait for other hosts, and has asked for the [offsets](Self::offsets) before.
+    fn caretaker_at_hand(&self) -> Result<Arc<Caretaker>> {
+        if self.registry.home().replication.get().is_none() {
+            return self.caretaker();
+        }
+        self.heed_term();
+        self.caretaker.lock().clone().ok_or_else(not_coordinator)
+    }
+
+    /// As [`offsets`](Self::offsets), which was called before: it does not wait for other hosts.
+    ///
+    /// # Errors
+    /// [`Error::NotCoordinator`] also if there has been an election since.
+    #[cfg(feature = "network")]
+    pub(crate) fn offsets_at_hand(&self) -> Result<Arc<Offsets>> {
+        self.caretaker_at_hand().map(|caretaker| Arc::clone(&caretaker.offsets))
     }
 
     /// Since which election this host coordinates; 0 where it is alone, `None` where another does.
@@ -131,8 +151,7 @@ impl Groups {
             return;
         }
         let ended = {
-            // Who holds it is opening the offsets of this very moment.
-            let Some(mut caretaker) = self.caretaker.try_lock() else { return };
+            let mut caretaker = self.caretaker.lock();
             let is_current = |now: &Arc<Caretaker>| Some(now.term) == self.term() && !now.offsets.journal().is_lost();
             if caretaker.as_ref().is_none_or(is_current) {
                 return;
@@ -182,7 +201,7 @@ impl Groups {
     /// # Errors
     /// [`Error::NotCoordinator`].
     pub(crate) fn check_coordinates(&self) -> Result<u64> {
-        self.term().ok_or_else(|| Error::NotCoordinator { what: "the groups".into() })
+        self.term().ok_or_else(not_coordinator)
     }
 
     /// Makes the caller a member of a group, until the membership is dropped.
@@ -209,7 +228,7 @@ impl Groups {
         match self.carrier.get().map(Weak::upgrade) {
             Some(Some(carrier)) => carrier.ask(inquiry),
             Some(None) => Err(Error::Closed { what: "the broker" }),
-            None => Err(Error::NotCoordinator { what: "the groups".into() }),
+            None => Err(not_coordinator()),
         }
     }
 
@@ -229,12 +248,13 @@ impl Groups {
         Ok(Away::new(group, spec, arrival, &*carrier))
     }
 
-    /// The same for members that come by the network: their groups are called as they like.
+    /// The same for members that come by the network: their groups are called as they like. In a cluster the
+    /// [offsets](Self::offsets) are to be asked for first: this waits for no other host.
     ///
     /// # Errors
     /// As [`join`](Self::join).
     pub(crate) fn admit(&self, group: &str, spec: JoinSpec, arrival: Arrival) -> Result<Arc<Membership>> {
-        let caretaker = self.caretaker()?;
+        let caretaker = self.caretaker_at_hand()?;
         let group = {
             let mut state = self.state.lock();
             if state.taken.contains_key(group) {
@@ -271,12 +291,12 @@ impl Groups {
         Ok(Sole::Away(away))
     }
 
-    /// The same for groups of the network's clients that share out by themselves, called as they like.
+    /// The same for groups of the network's clients that share out by themselves, on the terms of [`admit`](Self::admit).
     ///
     /// # Errors
     /// As [`take`](Self::take).
     pub(crate) fn reserve(self: &Arc<Self>, group: &str) -> Result<Reserved> {
-        let caretaker = self.caretaker()?;
+        let caretaker = self.caretaker_at_hand()?;
         let mut state = self.state.lock();
         let is_live = state.live.get(group).is_some_and(|live| live.strong_count() > 0);
         if is_live || state.taken.contains_key(group) {
@@ -341,6 +361,10 @@ impl Groups {
             None => act(),
         }
     }
+}
+
+fn not_coordinator() -> Error {
+    Error::NotCoordinator { what: "the groups".into() }
 }
 
 impl State {

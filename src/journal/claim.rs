@@ -4,6 +4,9 @@
 //! there is. From there on each of its batches is to lie right behind the last. What an earlier claimant still has under
 //! way finds another end than it expects, since it never has as much under way as the gap is wide. So nothing comes into
 //! the log that the table of its claimant does not know.
+//!
+//! J-5: an append never waits for other hosts. It is made under the table's lock (J-1), for which a task may be waiting in the
+//! one thread that would bring their answer. What may not be under way yet is held back, until somebody next asks the claim.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,7 +23,7 @@ use crate::time::Deadline;
 use crate::types::{Offset, Timestamp};
 
 /// Offsets that a claim leaves out; fewer records are under way at a time.
-const GAP: u32 = 1 << 16;
+pub(crate) const GAP: u32 = 1 << 16;
 
 /// The right to write a journal.
 #[derive(Debug)]
@@ -38,8 +41,22 @@ struct State {
     decided: Offset,
     /// Batches that are not, each with its end.
     under_way: VecDeque<(Offset, Arc<Completion>)>,
+    /// Those behind them (J-5).
+    held: VecDeque<(Offset, Load)>,
     /// Why nothing is taken any more.
     lost: Option<Error>,
+}
+
+/// What is to be decided as one.
+#[derive(Debug)]
+enum Load {
+    Batch {
+        bytes: Vec<u8>,
+        max_timestamp: Timestamp,
+    },
+    /// The first is the journal's.
+    #[cfg(feature = "network")]
+    Parcels(Vec<Parcel>),
 }
 
 impl Claim {
@@ -50,7 +67,7 @@ impl Claim {
     pub(crate) fn new(partition: &Arc<Partition>) -> Result<Self> {
         let (bytes, max_timestamp) = (&mut filler(GAP)[..], Timestamp(0));
         let end = partition.append(Appending { bytes, count: GAP, max_timestamp })? + u64::from(GAP);
-        let state = State { end, decided: end, under_way: VecDeque::new(), lost: None };
+        let state = State { end, decided: end, under_way: VecDeque::new(), held: VecDeque::new(), lost: None };
         Ok(Self { partition: Arc::clone(partition), state: Mutex::new(state) })
     }
 
@@ -62,7 +79,7 @@ impl Claim {
     /// Whether somebody else has claimed the log since, as far as is known here, or a batch was lost.
     pub(crate) fn is_lost(&self) -> bool {
         // Whoever has claimed it has written behind all that is from here.
-        self.settled(|state| state.lost.is_some() || self.partition.log().end() > state.end)
+        self.settled(|state| state.lost.is_some() || self.partition.log().end() > state.submitted())
     }
 
     /// Asks most hosts whether somebody else has claimed the log by now.
@@ -78,14 +95,12 @@ impl Claim {
         }
     }
 
-    /// Gives a batch away to be appended, and returns its end. It waits only where too much is under way.
+    /// Gives a batch away to be appended, and returns its end. It does not wait (J-5).
     ///
     /// # Errors
     /// [`Error::NotCoordinator`] once somebody else has claimed the log; why an earlier batch was lost.
     pub(crate) fn append(&self, bytes: Vec<u8>, count: u32, max_timestamp: Timestamp) -> Result<Offset> {
-        self.give_away(count, |at, completion| {
-            self.partition.submit_at(at, Submission { bytes, count, max_timestamp, completion });
-        })
+        self.give_away(count, Load::Batch { bytes, max_timestamp })
     }
 
     /// The same, with parcels that are appended if that batch is, and only then.
@@ -94,32 +109,39 @@ impl Claim {
     /// As [`append`](Self::append).
     #[cfg(feature = "network")]
     pub(crate) fn append_with(&self, batch: Parcel, parcels: &[Parcel]) -> Result<Offset> {
-        let replicated = self.partition.replicated().expect("only a log that others have is claimed");
-        self.give_away(batch.count, |at, completion| {
-            replicated.by.submit_atomic(Some(at), [&[batch], parcels].concat(), completion);
-        })
+        self.give_away(batch.count, Load::Parcels([&[batch], parcels].concat()))
     }
 
-    /// Has so many records submitted, to lie right behind the last.
-    fn give_away(&self, count: u32, submit: impl FnOnce(Offset, Arc<Completion>)) -> Result<Offset> {
-        let mut state = self.state.lock();
-        loop {
-            state.settle();
+    /// Has so many records lie right behind the last.
+    fn give_away(&self, count: u32, load: Load) -> Result<Offset> {
+        self.settled(|state| {
             if let Some(error) = &state.lost {
                 return Err(error.clone());
             }
-            let Some((_, oldest)) = state.under_way.front() else { break };
-            if state.end - state.decided + u64::from(count) < u64::from(GAP) {
-                break;
+            state.end += u64::from(count);
+            state.held.push_back((state.end, load));
+            self.submit_held(state);
+            Ok(state.end)
+        })
+    }
+
+    /// Submits as much as may be under way (J-4).
+    fn submit_held(&self, state: &mut State) {
+        while let Some((end, load)) = state.next_due() {
+            let (at, completion) = (state.submitted(), Arc::new(Completion::new()));
+            state.under_way.push_back((end, Arc::clone(&completion)));
+            match load {
+                Load::Batch { bytes, max_timestamp } => {
+                    let count = (end - at) as u32;
+                    self.partition.submit_at(at, Submission { bytes, count, max_timestamp, completion });
+                }
+                #[cfg(feature = "network")]
+                Load::Parcels(parcels) => {
+                    let replicated = self.partition.replicated().expect("only a log that others have is claimed");
+                    replicated.by.submit_atomic(Some(at), parcels, completion);
+                }
             }
-            oldest.done().wait(Deadline::never(), || oldest.is_known().then_some(()));
         }
-        let completion = Arc::new(Completion::new());
-        submit(state.end, Arc::clone(&completion));
-        state.end += u64::from(count);
-        let end = state.end;
-        state.under_way.push_back((end, completion));
-        Ok(end)
     }
 
     /// Waits until everything below `end` was decided.
@@ -150,14 +172,25 @@ impl Claim {
         })
     }
 
-    fn settled<R>(&self, ask: impl FnOnce(&State) -> R) -> R {
+    fn settled<R>(&self, ask: impl FnOnce(&mut State) -> R) -> R {
         let mut state = self.state.lock();
         state.settle();
-        ask(&state)
+        self.submit_held(&mut state);
+        ask(&mut state)
     }
 }
 
 impl State {
+    /// Behind the last batch that is not held back.
+    fn submitted(&self) -> Offset {
+        self.under_way.back().map_or(self.decided, |(end, _)| *end)
+    }
+
+    /// Takes the first that is held back, if it may be under way now.
+    fn next_due(&mut self) -> Option<(Offset, Load)> {
+        self.held.pop_front_if(|(end, _)| self.under_way.is_empty() || *end - self.decided < u64::from(GAP))
+    }
+
     /// Takes out what was decided. Behind a batch that was refused no other can lie.
     fn settle(&mut self) {
         while let Some((end, outcome)) = self.under_way.front().and_then(|(end, batch)| Some((*end, batch.end()?))) {
@@ -174,6 +207,7 @@ impl State {
                         error => error,
                     });
                     self.under_way.clear();
+                    self.held.clear();
                 }
             }
         }

@@ -66,7 +66,7 @@ impl Node {
                 encode(&decided.map_err(|error| Fault::Refused(error.to_string())))
             }
             Request::Sit { seat, group, spec, arrival } => {
-                encode(&blocking(|| self.seats().sit(self.groups(), seat, &group, spec, arrival)))
+                encode(&self.waiting(|| self.seats().sit(self.groups(), seat, &group, spec, arrival)).await)
             }
             Request::Call { seat, call, hold_ms } => encode(&self.seats().answer(seat, &call, hold_ms).await),
             Request::Rise(seat) => {
@@ -79,7 +79,9 @@ impl Node {
                 encode(&())
             }
             Request::Visit(visit) => self.receive(visit).await,
-            Request::Inquire(inquiry) => encode(&blocking(|| self.broker().look_into(&inquiry).map_err(Refused::from))),
+            Request::Inquire(inquiry) => {
+                encode(&self.waiting(|| self.broker().look_into(&inquiry).map_err(Refused::from)).await)
+            }
             Request::Last(shard) => encode(&self.last_decided(shard).await),
             Request::Outline(replica) => encode(&blocking(|| self.describe(replica))),
             Request::Applied { node, name, from } => {

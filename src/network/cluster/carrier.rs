@@ -56,8 +56,8 @@ async fn ask<T: DeserializeOwned>(
     decode(&courier.ask(coordinator, request, patience).await?)
 }
 
-/// A post that is carried. Where nobody carries it any more its consumer is told.
-struct Carried(Arc<Post>);
+/// A post that is carried. Where nobody carries it any more its consumer is told, also if nobody has begun to.
+pub(crate) struct Carried(pub(crate) Arc<Post>);
 
 impl Drop for Carried {
     fn drop(&mut self) {
@@ -66,8 +66,7 @@ impl Drop for Carried {
 }
 
 /// Sees to a post until its consumer has left it, or it has ended.
-pub(crate) async fn carry(courier: Arc<impl Courier>, post: Arc<Post>) {
-    let carried = Carried(post);
+pub(crate) async fn carry(courier: Arc<impl Courier>, carried: Carried) {
     let post = &*carried.0;
     loop {
         let seat = courier.draw_seat();

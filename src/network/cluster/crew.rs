@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use crate::error::{Error, Result};
 use crate::group::inquiry::{Findings, Inquiry};
 use crate::group::post::Post;
-use crate::network::cluster::carrier::{Courier, carry, inquire};
+use crate::network::cluster::carrier::{Carried, Courier, carry, inquire};
 use crate::network::cluster::routes::Routes;
 use crate::ring::Notify;
 use crate::sync::plain::Mutex;
@@ -111,7 +111,7 @@ impl Crew {
             posts.retain(|post| post.strong_count() > 0);
             posts.push(Arc::downgrade(&post));
         }
-        self.spawn(carry(Arc::clone(courier), post));
+        self.spawn(carry(Arc::clone(courier), Carried(post)));
     }
 
     /// Has whoever coordinates look into something, and waits for it as a thread.

@@ -48,6 +48,8 @@ pub(crate) mod visitor;
 pub mod simulation;
 #[cfg(test)]
 mod transaction_tests;
+#[cfg(test)]
+mod waiting_tests;
 
 use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};

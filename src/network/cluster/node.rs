@@ -41,6 +41,8 @@ use crate::topic::Home;
 pub(crate) const LEASE: Duration = Duration::from_secs(1);
 /// How long another node has to say how it is.
 pub(crate) const PATIENCE: Duration = Duration::from_millis(500);
+/// So many threads wait for decisions on behalf of others.
+const WAITERS: usize = 64;
 
 /// A node of a cluster.
 pub(crate) struct Node {
@@ -50,6 +52,7 @@ pub(crate) struct Node {
     routes: Arc<Routes>,
     /// Held for as long as fetched records are to take, by one shard after the other.
     throttle: tokio::sync::Mutex<()>,
+    waiters: tokio::sync::Semaphore,
     proposals: Arc<Proposals>,
     /// Who this node is. Guards only itself.
     identity: Mutex<Option<Identity>>,
@@ -127,6 +130,7 @@ impl Node {
             routes,
             noting: Mutex::default(),
             throttle: tokio::sync::Mutex::default(),
+            waiters: tokio::sync::Semaphore::new(WAITERS),
             proposals,
             identity,
             taken_up,
@@ -454,6 +458,13 @@ impl Node {
         let address = self.address_of(0, id)?;
         let greeting: Greeting = self.ask(&address, Lane::Control, &Request::Hail(self.greeting()), PATIENCE).await?;
         (greeting.node == id).then_some(greeting)
+    }
+
+    /// Does what waits for a decision as a thread. Not for all who ask at once: the runtime has only so many threads, and
+    /// needs one to bring the decision.
+    pub(crate) async fn waiting<R>(&self, work: impl FnOnce() -> R) -> R {
+        let _turn = self.waiters.acquire().await;
+        blocking(work)
     }
 
     /// Waits as long as catching up with so many bytes is to take.

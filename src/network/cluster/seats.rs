@@ -49,10 +49,10 @@ impl Seats {
             // Whoever asks again while this lasts is to wait.
             Entry::Vacant(free) => _ = free.insert(Taken { seat: None, called: Instant::now() }),
         }
-        let reader = match arrival {
+        let reader = groups.offsets().and_then(|_| match arrival {
             Arrival::Alone => groups.reserve(group).map(Reader::Sole),
             Arrival::First | Arrival::Again => groups.admit(group, spec, arrival).map(Reader::Member),
-        };
+        });
         match reader {
             Ok(reader) => {
                 let seat = Arc::new(Seat::new(reader));

@@ -31,7 +31,7 @@ pub(crate) async fn hear(node: Arc<Node>) {
 pub(crate) async fn look_after(node: Arc<Node>) {
     let transactions = Transactions::of(node.broker());
     loop {
-        if transactions.is_work() {
+        if blocking(|| transactions.is_work()) {
             let broker = node.broker().clone();
             // It waits for other nodes: not in a thread that answers them. What fails is tried again in the next round.
             let _ = spawn_blocking(move || Transactions::look_after(&broker)).await;

@@ -351,7 +351,7 @@ impl State {
         match &self.backing {
             Backing::Guests(guests) => guests.note(&self.classic, member, notes),
             Backing::Alone(_) | Backing::Nobody => {
-                Ok((self.groups.offsets()?.note(&self.name, notes)?, vec![true; notes.len()]))
+                Ok((self.groups.offsets_at_hand()?.note(&self.name, notes)?, vec![true; notes.len()]))
             }
         }
     }

@@ -601,6 +601,7 @@ impl Book {
         let mut table = self.table.write();
         let producer = table.producers.get(name).cloned().expect("it is known");
         let end = self.note(&mut table, name, Producer { stage, ..producer }).expect("noted");
+        drop(table); // J-5
         self.journal.sync_to(end).expect("synced");
     }
 
