@@ -9,7 +9,7 @@ use crate::log::remote::Remote;
 use crate::log::writer::Appending;
 use crate::partition::Partition;
 use crate::replication::ReplicaPoint;
-use crate::types::Offset;
+use crate::types::{Offset, Timestamp};
 
 impl Partition {
     /// Has it read from other hosts from now on, and empties the local log.
@@ -81,6 +81,14 @@ impl Partition {
             }
             appender.writer.append(appending).map(drop)
         })
+    }
+
+    /// Has the log go up to `end` at least, with offsets that no record has.
+    ///
+    /// # Errors
+    /// As [`copy`](Self::copy).
+    pub(crate) fn skip_to(&self, end: Offset) -> Result<()> {
+        self.copy(end..end, Appending { bytes: &mut [], count: 0, max_timestamp: Timestamp(0) })
     }
 
     /// How far this replica is.

@@ -52,8 +52,11 @@ impl Machines {
     }
 
     fn open_as(&self, at: usize, cluster: Cluster) -> Broker {
-        let broker = Broker::builder().fs(self.disks[at].clone()).data_dir("/data").min_free_bytes(0);
-        broker.cluster(cluster).open().expect("a node")
+        self.try_open(at, cluster).expect("a node")
+    }
+
+    fn try_open(&self, at: usize, cluster: Cluster) -> headwater::Result<Broker> {
+        Broker::builder().fs(self.disks[at].clone()).data_dir("/data").min_free_bytes(0).cluster(cluster).open()
     }
 
     /// Opens some, and waits until the shards are spread over them.
@@ -263,7 +266,10 @@ fn one_that_goes_on_alone_has_its_own_shards_and_the_others_are_empty() {
     };
     work(&nodes[0], 1);
     drop(nodes);
-    let left = machines.open_as(0, machines.cluster(0).recover_alone(lost));
+    // It is interrupted before it has led, and the next start does the rest.
+    let hasty = machines.cluster(0).recover_alone(lost).request_timeout(Duration::from_millis(1));
+    assert_eq!(machines.try_open(0, hasty).expect_err("it takes longer").kind(), "timeout");
+    let left = machines.open(0);
     let topic = orders(&left);
     send(&topic, 100..101);
     assert!(topic.offsets(remote).expect("told").start > 0);
@@ -271,6 +277,22 @@ fn one_that_goes_on_alone_has_its_own_shards_and_the_others_are_empty() {
     let billing = left.consumer("billing", Start::Earliest).topics(["orders"]).build().expect("a member");
     Reader(billing, [100; SHARDS as usize]).read_to(101);
     work(&left, SHARDS);
+}
+
+/// It waited for others to bring it.
+#[test]
+fn one_that_goes_on_alone_does_so_without_the_lost_end_of_a_partition() {
+    let machines = Machines::new();
+    let node = machines.open_all(1).remove(0);
+    let topic = orders(&node);
+    send(&topic, 0..50);
+    machines.until_checkpointed(0, &node);
+    let lost = status(&node).cluster.expect("it has one");
+    node.close(PATIENCE).expect("closed");
+    machines.files(0, &topic, 2).iter().for_each(|file| machines.disks[0].remove(file.as_ref()).expect("removed"));
+    let left = machines.open_as(0, machines.cluster(0).recover_alone(lost));
+    send(&orders(&left), 50..51);
+    Reader(Reader::new(&left).0, [0, 0, 50, 0, 0, 0]).read_to(51);
 }
 
 /// A node with 1.8 MB, and one that has just joined it and takes twelve seconds for them.

@@ -150,7 +150,7 @@ impl Node {
     }
 
     async fn let_in(&self, name: String, address: String, attempt: u64) -> Result<Charter, Fault> {
-        let identity = self.accepted().ok_or(Fault::NotReady)?;
+        let identity = self.accepted().filter(|identity| !identity.is_alone).ok_or(Fault::NotReady)?;
         let members = self.ledger().ok_or(Fault::NotReady)?.members();
         if let Some((id, member)) = members.all.iter().find(|(_, member)| member.name == name)
             && member.address != address
@@ -277,6 +277,9 @@ impl Node {
 impl Supplier for Node {
     fn supply(&self, partition: Arc<Partition>, place: Place, end: Offset) -> BoxFuture<'_, bool> {
         Box::pin(async move {
+            if self.is_recovering() {
+                return blocking(|| partition.skip_to(end)).is_ok();
+            }
             for (_, member) in self.members().into_iter().filter(|(id, _)| !self.is(*id)) {
                 if self.catch_up(&partition, place, end, &member.address).await.is_ok() {
                     return true;

@@ -25,7 +25,7 @@ pub(crate) struct Identity {
     pub(crate) shards: u32,
     /// Higher at each start.
     pub(crate) incarnation: u64,
-    /// Its cluster is to have no other node, and the log does not say so yet.
+    /// Its cluster is to have no other node, and its recovery is not over.
     pub(crate) is_alone: bool,
     /// The shards that it reads from other nodes: what it has of their records may be a part, or nothing.
     pub(crate) remote: BTreeSet<ShardId>,

@@ -9,7 +9,7 @@
 //!   records come and go; `census`, who is in sync; `status`; `reception`, for programs that are no members; `answers`;
 //!   `founding`, how it comes to its place; `compliance` with the rules; `transactions`, which somebody has to end; `rounds`;
 //!   `repair` of damaged segments; `carrier`, for members of groups; `crew`, the threads;
-//!   `clients`, what Kafka's clients are told of it.
+//!   `clients`, what Kafka's clients are told of it; `resumption`, the end of a recovery.
 //! - Who is no member: `guide`, whom it asks; `visitor`, its broker. `simulation`: how tests run nodes on simulated machines.
 
 pub(crate) mod settings;
@@ -43,6 +43,7 @@ pub(crate) mod rounds;
 pub(crate) mod carrier;
 pub(crate) mod crew;
 pub(crate) mod clients;
+pub(crate) mod resumption;
 pub(crate) mod guide;
 pub(crate) mod visitor;
 pub mod simulation;
@@ -72,7 +73,7 @@ use crate::network::cluster::guide::Guide;
 use crate::network::cluster::node::Node;
 use crate::network::cluster::producers::Producers;
 use crate::network::cluster::visitor::Visitor;
-use crate::network::kafka::nodes::{Membership, Nodes};
+use crate::network::kafka::nodes::Membership;
 use crate::network::peer::net::{BoxFuture, Net, Sockets};
 use crate::network::peer::{Caller, Hello, Limits, Peers, Refusal, Service, serve};
 use crate::network::raft::NodeId;
@@ -113,41 +114,11 @@ impl NodeBuilder {
         broker.attached(|| Membership(Arc::clone(&running.node) as _));
         let node = Arc::clone(&running.node);
         running.attach(&broker);
-        if self.cluster.lost.is_some() {
-            rewind_groups(&broker, &node)?;
-            node.routes().wait_here(close_the_past(Arc::clone(&node)))?;
+        if node.is_recovering() {
+            resumption::resume(&broker, &node)?;
         }
         Ok(broker)
     }
-}
-
-/// Waits until a node that goes on alone has done all that it has, and sets its groups back.
-fn rewind_groups(broker: &Broker, node: &Node) -> Result<()> {
-    let late = Deadline::after(node.config().patience);
-    while node.shard_ids().is_empty() || node.shard_ids().any(|shard| Nodes::leads(node, shard).is_none()) {
-        if let Some(error) = node.wait_failed(Deadline::after(Duration::from_millis(50))) {
-            return Err(error);
-        }
-        let way_out =
-            "it has recovered: open it without `recover_alone`, and reset the groups that are beyond a log's end";
-        late.left().ok_or(Error::Timeout { what: "going on alone", after: node.config().patience, way_out })?;
-    }
-    broker.groups()?.iter().try_for_each(|listed| broker.group(&listed.group).rewind_to_ends())
-}
-
-/// Has a checkpoint stand for the first shard's log so far.
-async fn close_the_past(node: Arc<Node>) -> Result<()> {
-    let (raft, last) = (&node.rafts()[0], node.shard(0).ledger.applied().index());
-    let closing = async {
-        while raft.metrics().borrow().purged.is_none_or(|purged| purged.index < last) {
-            // The engine passes over both while it is making one.
-            let _ = (raft.trigger().snapshot().await, raft.trigger().purge_log(last).await);
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    timeout(node.config().patience, closing)
-        .await
-        .map_err(|_| node.failure().unwrap_or_else(|| node.proposals().late()))
 }
 
 impl Broker {

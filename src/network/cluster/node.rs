@@ -169,7 +169,7 @@ impl Node {
                 stand_alone(home, &wal, &identity, &self.settings)?;
                 identity.remote.clear();
             }
-            let identity = Identity { incarnation: identity.incarnation + 1, is_alone: false, ..identity };
+            let identity = Identity { incarnation: identity.incarnation + 1, ..identity };
             identity.write(home)?;
             let mut ledgers = vec![Ledger::open(&self.registry, 0, None)?];
             for shard in 1..identity.shards {
@@ -406,6 +406,11 @@ impl Node {
     /// Its place, once it has one.
     pub(crate) fn accepted(&self) -> Option<Identity> {
         self.identity.lock().clone()
+    }
+
+    /// Whether it has begun to go on alone, and is not through with that.
+    pub(crate) fn is_recovering(&self) -> bool {
+        self.identity.lock().as_ref().is_some_and(|identity| identity.is_alone)
     }
 
     /// Takes a place, unless it has one: then that is what counts (N-1).

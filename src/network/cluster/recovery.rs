@@ -5,11 +5,12 @@
 //! refused, and cannot mix with it.
 //!
 //! - the new id is noted first. An interruption leaves a node that belongs to nobody, and that goes on with this at
-//!   its next start.
+//!   its next start. Until all of it is done nobody is let in.
 //! - what the node's log has counts, decided or not.
 //! - where another shard counts on entries of the first one that are lost here, empty ones stand in their place: nothing
 //!   would ever come of what waits for them.
-//! - of a shard that the node has no replica of, the records are lost: its partitions go on empty.
+//! - of a shard that the node has no replica of, the records are lost: its partitions go on empty. Where the end of a
+//!   partition is lost, those offsets stay empty.
 //! - before anybody can send, groups that were further than a log goes now are set to its end.
 //! - the topics are those that the node lists, which no entry need say. So nobody goes through those entries again.
 

@@ -303,8 +303,7 @@ impl Ledger {
             let partition = self.space.until_there(|| self.registry.partition(at)).await?;
             let (log, ReplicaPoint { start, end, .. }) = (partition.local_log(), self.places.point(at));
             if start >= end {
-                let nothing = || Appending { bytes: &mut [], count: 0, max_timestamp: Timestamp(0) };
-                self.space.until_there(|| partition.copy(end..end, nothing())).await?;
+                self.space.until_there(|| partition.skip_to(end)).await?;
             } else if log.end() < end {
                 let supplier = self.supplier.get().and_then(Weak::upgrade);
                 let supplier = supplier.ok_or(Error::Closed { what: "the cluster" })?;
