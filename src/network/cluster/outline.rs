@@ -1,13 +1,12 @@
 //! What a node knows of a shard: from its own replica, or from others where that is not told.
 
-use std::time::Duration;
-
-use openraft::{RaftMetrics, ServerState};
+use openraft::ServerState;
 use tokio::time::Instant;
 
 use crate::network::cluster::node::{Node, PATIENCE};
 use crate::network::cluster::request::{Outline, Replica, Request, TRY};
 use crate::network::cluster::routes::Known;
+use crate::network::cluster::shard::Shard;
 use crate::network::peer::Lane;
 use crate::network::raft::{NodeId, ShardId};
 
@@ -82,21 +81,16 @@ impl Node {
     /// have. To the engine a replica without a vote has its last leader for ever.
     pub(crate) fn is_in_touch(&self, shard: ShardId) -> bool {
         let Some(raft) = self.rafts().get(shard as usize) else { return false };
-        let RaftMetrics { state, current_leader, millis_since_quorum_ack, .. } = *raft.metrics().borrow();
-        let silence = match state {
-            ServerState::Leader => Some(Duration::from_millis(millis_since_quorum_ack.unwrap_or(0))),
-            _ => self.shard(shard).led_at.lock().map(|at| at.elapsed()),
-        };
-        let is_heard = silence.is_some_and(|silence| silence < TRY);
-        current_leader.is_some() && (is_heard || state == ServerState::Leader && self.is_answered(shard))
-    }
-
-    /// Whether most voters have answered lately. The engine hears of no heartbeat while entries are on their way.
-    fn is_answered(&self, shard: ShardId) -> bool {
-        let Outline { node, voters, .. } = self.own_outline(shard);
-        let answered_at = self.shard(shard).answered_at.lock();
-        let is_there = |id: &&NodeId| **id == node || answered_at.get(id).is_some_and(|at| at.elapsed() < TRY);
-        voters.iter().filter(is_there).count() > voters.len() / 2
+        let (metrics, Shard { led_at, answered_at, .. }) = (raft.metrics(), self.shard(shard));
+        let (metrics, is_recent) = (metrics.borrow(), |at: &Instant| at.elapsed() < TRY);
+        if metrics.state != ServerState::Leader {
+            return metrics.current_leader.is_some() && led_at.lock().as_ref().is_some_and(is_recent);
+        }
+        // Not as the engine counts: it hears of no heartbeat while entries are on their way.
+        let answered_at = answered_at.lock();
+        let is_there = |id: &&NodeId| **id == metrics.id || answered_at.get(id).is_some_and(is_recent);
+        let quorums = metrics.membership_config.membership().get_joint_config();
+        quorums.iter().all(|voters| voters.iter().filter(is_there).count() > voters.len() / 2)
     }
 
     /// Whether this node leads a shard, as far as it knows.
