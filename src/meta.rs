@@ -109,7 +109,7 @@ impl Meta {
 
     /// How many topics people have made: the broker's own do not count.
     pub(crate) fn count(&self) -> usize {
-        self.list.lock().topics.keys().filter(|name| !name.as_str().starts_with("__")).count()
+        self.list.lock().topics.keys().filter(|name| !name.is_internal()).count()
     }
 
     /// A topic by name.
@@ -129,7 +129,7 @@ impl Meta {
     pub(crate) fn is_own(&self, id: TopicId) -> bool {
         let first = TopicName::new("__").expect("it keeps the grammar of names");
         let list = self.list.lock();
-        let mut own = list.topics.range(first..).take_while(|(name, _)| name.as_str().starts_with("__"));
+        let mut own = list.topics.range(first..).take_while(|(name, _)| name.is_internal());
         own.any(|(_, entry)| entry.id == id)
     }
 

@@ -125,7 +125,7 @@ impl Registry {
         }
         config.check()?;
         let limit = self.policy.topics_max;
-        if !name.as_str().starts_with("__") && self.home.meta.count() >= limit {
+        if !name.is_internal() && self.home.meta.count() >= limit {
             return Err(Error::TooManyTopics { topic: name.to_string(), limit });
         }
         let fs = &self.home.fs;

@@ -32,7 +32,7 @@ impl TopicName {
 
     /// The same for a name that comes from a program: those that begin with `__` are the broker's own.
     pub(crate) fn new_for_users(name: &str) -> Result<Self, InvalidName> {
-        if name.starts_with("__") {
+        if is_internal(name) {
             let reason = "names that begin with `__` are the broker's own";
             return Err(InvalidName { what: "topic name", name: name.chars().take(300).collect(), reason });
         }
@@ -43,6 +43,16 @@ impl TopicName {
     pub fn as_str(&self) -> &str {
         &self.0
     }
+
+    /// Whether the broker keeps something of its own there, such as committed offsets: the name begins with `__`.
+    pub fn is_internal(&self) -> bool {
+        is_internal(&self.0)
+    }
+}
+
+/// As [`TopicName::is_internal`], of any text.
+pub(crate) fn is_internal(topic: &str) -> bool {
+    topic.starts_with("__")
 }
 
 /// The one grammar for names of topics and of consumer groups.

@@ -119,7 +119,7 @@ impl Subscription {
         if self.has_rules() {
             for name in registry.names() {
                 // Names that begin with two underscores are the broker's own.
-                let is_theirs = !name.as_str().starts_with("__") && self.may_read(&name);
+                let is_theirs = !name.is_internal() && self.may_read(&name);
                 if is_theirs && self.rules.iter().any(|rule| rule(&name)) {
                     match registry.topic(&name, Want::Open, &TopicConfig::default()) {
                         Ok(topic) => found.add(topic.for_caller(&self.caller)),

@@ -1,4 +1,4 @@
-//! Futures put together: the first of two, and one whose panic is its own.
+//! Futures put together: the first of two, one whose panic is its own, and many that end together.
 //!
 //! Always asked in the same order, so that a simulated run with the same seed is the same run.
 
@@ -6,6 +6,11 @@ use std::future::{Future, poll_fn};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::task::Poll;
+
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+
+use crate::sync::plain::Mutex;
 
 /// Somebody's code panicked; the panic hook has said so.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,4 +47,34 @@ pub(super) async fn caught<F: Future>(future: F) -> Result<F::Output, Panicked> 
         }
     })
     .await
+}
+
+/// Tasks that any thread may start, and that end with this.
+#[derive(Debug)]
+pub(super) struct Tasks {
+    handle: Handle,
+    /// Guards only itself.
+    running: Mutex<JoinSet<()>>,
+}
+
+impl Tasks {
+    /// None yet, on the current runtime.
+    pub(super) fn new() -> Self {
+        Self { handle: Handle::current(), running: Mutex::default() }
+    }
+
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let mut running = self.running.lock();
+        while running.try_join_next().is_some() {}
+        running.spawn_on(task, &self.handle);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.running.lock().is_empty()
+    }
+
+    /// Has each end at its next `await`.
+    pub(super) fn abort(&self) {
+        *self.running.lock() = JoinSet::new();
+    }
 }

@@ -36,7 +36,7 @@ impl Embedded {
 
 impl Store for Embedded {
     fn topics(&mut self) -> Result<Vec<TopicName>, Failure> {
-        Ok(self.broker.topics().into_iter().filter(|name| !name.as_str().starts_with("__")).collect())
+        Ok(self.broker.topics().into_iter().filter(|name| !name.is_internal()).collect())
     }
 
     fn config(&mut self, topic: &TopicName) -> Result<TopicConfig, Failure> {

@@ -5,13 +5,13 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::task::JoinSet;
 
 use crate::error::{Error, Result};
 use crate::group::inquiry::{Findings, Inquiry};
 use crate::group::post::Post;
 use crate::network::cluster::carrier::{Carried, Courier, carry, inquire};
 use crate::network::cluster::routes::Routes;
+use crate::network::future::Tasks;
 use crate::ring::Notify;
 use crate::sync::plain::Mutex;
 use crate::time::Deadline;
@@ -19,8 +19,7 @@ use crate::time::Deadline;
 /// What runs for a broker of a cluster. Everything ends with it.
 #[derive(Debug)]
 pub(crate) struct Crew {
-    tasks: Mutex<JoinSet<()>>,
-    handle: Handle,
+    tasks: Tasks,
     /// `None` where that is another's.
     runtime: Mutex<Option<Runtime>>,
     /// Of the consumers of this broker that are members of groups.
@@ -89,8 +88,7 @@ fn runtime(address: &str) -> Result<Runtime> {
 impl Crew {
     /// Nobody yet, on the current runtime.
     pub(crate) fn new() -> Self {
-        let (tasks, runtime, posts) = Default::default();
-        Self { tasks, handle: Handle::current(), runtime, posts }
+        Self { tasks: Tasks::new(), runtime: Mutex::default(), posts: Mutex::default() }
     }
 
     /// Has the runtime end with the tasks.
@@ -99,9 +97,7 @@ impl Crew {
     }
 
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let mut tasks = self.tasks.lock();
-        while tasks.try_join_next().is_some() {}
-        tasks.spawn_on(task, &self.handle);
+        self.tasks.spawn(task);
     }
 
     /// Has somebody speak for a consumer.
@@ -132,12 +128,12 @@ impl Crew {
 
     /// Ends all that runs, once; `before` is what is to be done first, on the runtime if that is its own.
     pub(crate) fn end(&self, routes: &Routes, patience: Duration, before: impl FnOnce(Option<&Runtime>)) -> bool {
-        if self.tasks.lock().is_empty() {
+        if self.tasks.is_empty() {
             return false;
         }
         let runtime = self.runtime.lock().take();
         before(runtime.as_ref());
-        drop(std::mem::take(&mut *self.tasks.lock()));
+        self.tasks.abort();
         if let Some(runtime) = runtime {
             outside_of_tasks(|| wind_up(runtime, routes, patience));
         }

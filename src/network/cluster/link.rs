@@ -34,7 +34,7 @@ const ANSWER_AGE_MAX: Duration = Duration::from_millis(20);
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Makes the links of one shard.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct Links {
     pub(crate) shard: ShardId,
     pub(crate) peers: Peers,
@@ -50,7 +50,7 @@ pub(crate) struct Links {
 /// One shard's way to one node.
 #[derive(Debug)]
 pub(crate) struct Link {
-    links: Links,
+    links: Arc<Links>,
     target: NodeId,
     /// Where it was when it joined.
     address: String,
@@ -73,12 +73,12 @@ struct Flight {
 
 type AskError<E = RaftError<NodeId>> = RPCError<NodeId, BasicNode, E>;
 
-impl RaftNetworkFactory<Types> for Links {
+impl RaftNetworkFactory<Types> for Arc<Links> {
     type Network = Link;
 
     async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> Link {
         Link {
-            links: self.clone(),
+            links: Arc::clone(self),
             target,
             address: node.addr.clone(),
             confirmed: None,
@@ -91,7 +91,7 @@ impl RaftNetworkFactory<Types> for Links {
 impl Links {
     /// Sends entries, or none, once what the request calls committed is on this node's disk (S-2).
     async fn append(
-        self,
+        self: Arc<Self>,
         address: String,
         replica: Replica,
         request: AppendEntriesRequest<Types>,
@@ -153,7 +153,7 @@ impl Link {
     /// Sends news of a commit unless another request comes first. The engine would follow each entry with a request of its
     /// own, and have the next entry wait for the answer.
     fn tell_later(&mut self, request: AppendEntriesRequest<Types>) {
-        let telling = self.links.clone().append(self.address(), self.replica(), request);
+        let telling = Arc::clone(&self.links).append(self.address(), self.replica(), request);
         self.news.spawn(async move {
             sleep(NEWS_LINGER).await;
             // The next heartbeat says it again.
@@ -176,7 +176,7 @@ impl Link {
             }
             None => {
                 let mut answer = JoinSet::new();
-                answer.spawn(self.links.clone().append(self.address(), self.replica(), request));
+                answer.spawn(Arc::clone(&self.links).append(self.address(), self.replica(), request));
                 Flight { behind, last, answer }
             }
         };
@@ -208,7 +208,7 @@ impl RaftNetwork<Types> for Link {
         self.confirmed = None;
         match request.entries.last().map(|last| last.log_id) {
             Some(last) => self.send_entries(request, last).await,
-            None => self.links.clone().append(self.address(), self.replica(), request).await,
+            None => Arc::clone(&self.links).append(self.address(), self.replica(), request).await,
         }
     }
 

@@ -211,7 +211,7 @@ impl Node {
             }
             let (peers, here, members) =
                 (self.peers.clone(), self.settings.address.clone(), Arc::clone(&shards[0].ledger));
-            let links = Links {
+            let links = Arc::new(Links {
                 shard,
                 peers,
                 here,
@@ -219,7 +219,7 @@ impl Node {
                 wal: Arc::clone(wal),
                 proposals: Arc::clone(&self.proposals),
                 answered_at: Arc::clone(answered_at),
-            };
+            });
             let noted = Some(Arc::clone(ledger.noted()));
             let log = ShardLog { wal: Arc::clone(wal), shard, node: identity.node, noted };
             let raft = Raft::new(identity.node, Arc::clone(&config), links, log, Machine(Arc::clone(ledger))).await;

@@ -144,7 +144,7 @@ impl Node {
     /// in, for one.
     fn served(&self, at: RawPlace) -> Result<(Arc<Partition>, Arc<Log>), Fault> {
         let partition = self.registry().partition(place(at)).map_err(refused)?;
-        if partition.name().topic.as_str().starts_with("__") {
+        if partition.name().topic.is_internal() {
             return Err(refused(Error::UnknownTopic { topic: place(at).0.to_string() }));
         }
         let log = Arc::clone(partition.log());

@@ -7,9 +7,7 @@ use std::time::Duration;
 
 use crossbeam::channel;
 use serde::de::DeserializeOwned;
-use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::config::Start;
@@ -17,7 +15,7 @@ use crate::error::{Error, Result};
 use crate::log::remote::{Feed, Received, Source, Told};
 use crate::network::cluster::request::{Fault, HAUL, Request, TRY, decode, encode, try_with};
 use crate::network::cluster::visit::{Portion, Visit};
-use crate::network::future::unless;
+use crate::network::future::{Tasks, unless};
 use crate::network::peer::{CallError, Lane, Peers};
 use crate::network::raft::command::{RawPlace, raw};
 use crate::network::raft::runtime::blocking;
@@ -46,9 +44,8 @@ pub(crate) struct Routes {
     patience: Duration,
     /// Bytes that may lie ready for a reader.
     ahead: usize,
-    handle: Handle,
-    /// What is done for readers. Guards only itself.
-    tasks: Mutex<JoinSet<()>>,
+    /// What is done for readers.
+    tasks: Tasks,
     /// Guards only itself.
     known: Mutex<Known>,
     /// Somebody was not answered: perhaps others know more.
@@ -68,29 +65,22 @@ pub(crate) struct Known {
 impl Routes {
     /// Runs on the current runtime.
     pub(crate) fn new(peers: Peers, seeds: Vec<String>, patience: Duration, ahead: usize) -> Arc<Self> {
-        let (tasks, known, doubt) = Default::default();
+        let (known, doubt) = Default::default();
         Arc::new(Self {
             peers,
             seeds,
             patience,
             ahead,
-            handle: Handle::current(),
-            tasks,
+            tasks: Tasks::new(),
             known,
             doubt,
             hauls: Semaphore::new(HAULS),
         })
     }
 
-    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let mut tasks = self.tasks.lock();
-        while tasks.try_join_next().is_some() {}
-        tasks.spawn_on(task, &self.handle);
-    }
-
     /// Ends what is under way, and closes all connections.
     pub(crate) fn hang_up(&self) {
-        self.tasks.lock().abort_all();
+        self.tasks.abort();
         self.peers.hang_up();
     }
 
@@ -203,7 +193,7 @@ impl Routes {
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
         let (sender, receiver) = channel::bounded(1);
-        self.spawn(async move {
+        self.tasks.spawn(async move {
             // Who has asked waits for it.
             let _ = sender.send(work.await);
         });
@@ -228,7 +218,7 @@ impl Source for Afar {
 
     fn feed(&self, feed: Arc<Feed>) {
         let fed = Fed(feed);
-        self.routes.spawn(self.clone().fetch(fed));
+        self.routes.tasks.spawn(self.clone().fetch(fed));
     }
 
     fn offset_of(&self, start: Start) -> Result<Told<Offset>> {

@@ -17,7 +17,7 @@ use crate::network::raft::checkpoint::Listed;
 use crate::network::raft::command::{Item, RawPlace, place};
 use crate::network::raft::placement::shard_of;
 use crate::network::raft::{NodeId, ShardId};
-use crate::types::{Offset, TopicId};
+use crate::types::{Offset, TopicId, is_internal};
 
 /// The most items of one command: what came of them is remembered.
 pub(crate) const ITEMS_MAX: usize = 1000;
@@ -88,7 +88,7 @@ impl Item {
                 (!is_own(at.0)).then(|| shard_of("", at, shards))
             }
             Self::Alter { id, .. } | Self::Delete { id, .. } => (!is_own(TopicId(*id))).then_some(0),
-            Self::Create { name, .. } => (!name.starts_with("__")).then_some(0),
+            Self::Create { name, .. } => (!is_internal(name)).then_some(0),
             // Its parcels are looked at with all other batches.
             Self::Atomic { expected: None, .. } => Some(0),
             _ => None,

@@ -91,7 +91,7 @@ struct Shard {
 impl Dashboard {
     pub(super) fn overview(&self, broker: &Broker) -> Result<Overview> {
         let snapshot = self.watch.snapshot(broker)?;
-        let topics = || snapshot.topics.iter().filter(|topic| !topic.topic.as_str().starts_with("__"));
+        let topics = || snapshot.topics.iter().filter(|topic| !topic.topic.is_internal());
         let lags: Vec<u64> = snapshot.groups.iter().map(|group| group.lag()).filter(|lag| *lag > 0).collect();
         let clients = || snapshot.ports.iter().flat_map(|port| &port.clients);
         let history = self.watch.history.lock();

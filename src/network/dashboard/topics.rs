@@ -15,7 +15,7 @@ use crate::network::dashboard::history::{self, History};
 use crate::network::dashboard::question::{Question, page, refused};
 use crate::snapshot::{PartitionSnapshot, TopicSnapshot};
 use crate::time::Deadline;
-use crate::types::{Offset, PartitionId, TopicName};
+use crate::types::{Offset, PartitionId, TopicName, is_internal};
 
 /// How long a page may wait for topics to be opened. The next time it finds more of them open.
 const OPENING_MAX: Duration = Duration::from_millis(500);
@@ -141,7 +141,7 @@ impl Dashboard {
         let history = self.watch.history.lock();
         let is_shown = |topic: &&TopicSnapshot| {
             let name = topic.topic.as_str();
-            fits(name) && (shows_own || !name.starts_with("__"))
+            fits(name) && (shows_own || !is_internal(name))
         };
         let mut topics: Vec<(&TopicSnapshot, Size)> = snapshot
             .topics
@@ -163,7 +163,7 @@ impl Dashboard {
         let mut topics: Vec<Row> = topics.into_iter().map(|(topic, _)| Row::new(topic, &history)).collect();
         drop(history);
         let late = Deadline::after(OPENING_MAX);
-        let closed = topics.iter_mut().filter(|topic| topic.size.is_none() && !is_own(&topic.name));
+        let closed = topics.iter_mut().filter(|topic| topic.size.is_none() && !topic.name.is_internal());
         closed.take_while(|_| late.left().is_some()).for_each(|topic| topic.open(broker));
         Ok(Topics { matching, looks, topics })
     }
@@ -171,7 +171,7 @@ impl Dashboard {
     /// One topic, with a page of its partitions.
     pub(super) fn topic(&self, broker: &Broker, question: &Question<'_>) -> Result<Topic> {
         let name = question.required("name")?;
-        let opened = if name.starts_with("__") { None } else { Some(broker.topic(name).open()?) };
+        let opened = if is_internal(name) { None } else { Some(broker.topic(name).open()?) };
         let snapshot = self.watch.snapshot(broker)?;
         let unknown = || Error::UnknownTopic { topic: name.into() };
         let topic = snapshot.topics.iter().find(|topic| topic.topic.as_str() == name).ok_or_else(unknown)?;
@@ -218,7 +218,7 @@ impl Dashboard {
         let history = self.watch.history.lock();
         Ok(Topic {
             name: topic.topic.clone(),
-            is_readable: !is_own(&topic.topic),
+            is_readable: !topic.topic.is_internal(),
             settings: topic.config.entries().into_iter().collect(),
             size: topic.partitions.iter().map(|partition| Size::of(&partition.metrics)).sum(),
             rates: history.topic(&topic.topic),
@@ -229,9 +229,4 @@ impl Dashboard {
             group_count,
         })
     }
-}
-
-/// Whether the broker keeps something of its own there.
-fn is_own(topic: &TopicName) -> bool {
-    topic.as_str().starts_with("__")
 }

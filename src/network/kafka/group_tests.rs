@@ -169,7 +169,7 @@ fn a_group_that_nobody_has_heard_of_has_committed_nothing_and_that_is_no_error()
         assert_eq!((response.groups[0].error_code, partition.committed_offset, partition.error_code), (0, -1, 0));
     }
     let topics = broker.topics();
-    assert!(topics.iter().all(|topic| !topic.as_str().starts_with("__")), "made for the asking: {topics:?}");
+    assert!(topics.iter().all(|topic| !topic.is_internal()), "made for the asking: {topics:?}");
 }
 
 #[test]

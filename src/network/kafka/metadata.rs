@@ -104,7 +104,7 @@ fn of_topic(session: &Session, is_asked: bool, error_code: i16, name: Option<&st
 /// All topics that the client may describe, but for the broker's own.
 pub(super) fn listed(session: &Session) -> Vec<(TopicName, Entry)> {
     let mut topics = session.registry().home().meta.topics();
-    topics.retain(|(name, _)| !name.as_str().starts_with("__") && may_describe(session, name.as_str()));
+    topics.retain(|(name, _)| !name.is_internal() && may_describe(session, name.as_str()));
     topics
 }
 

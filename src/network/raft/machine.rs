@@ -255,8 +255,7 @@ impl Ledger {
     fn is_only_records(&self, entry: &Entry) -> bool {
         let EntryPayload::Normal(command) = &entry.payload else { return false };
         let state = self.state.lock();
-        let is_users =
-            |at| state.open.get(&place(at)).is_some_and(|open| !open.name().topic.as_str().starts_with("__"));
+        let is_users = |at| state.open.get(&place(at)).is_some_and(|open| !open.name().topic.is_internal());
         command.items.iter().all(|item| matches!(item, Item::Append { place: at, .. } if is_users(*at)))
     }
 

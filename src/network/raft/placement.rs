@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::meta::Meta;
 use crate::network::raft::{NodeId, ShardId};
 use crate::replication::Place;
-use crate::types::TopicName;
+use crate::types::{TopicName, is_internal};
 
 /// Where the shards are to be.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -71,7 +71,7 @@ impl Placement {
 
 /// Which of so many shards decides on a partition.
 pub(crate) fn shard_of(topic: &str, (id, partition): Place, shards: usize) -> ShardId {
-    if topic.starts_with("__") || id.is_in_first_shard() {
+    if is_internal(topic) || id.is_in_first_shard() {
         return 0;
     }
     // The id is drawn, so its lowest bits are as good as any hash; a topic's partitions go to one after the other.
