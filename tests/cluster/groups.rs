@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use headwater::fs::Simulated;
 use headwater::fs::simulated::OpKind;
-use headwater::{Broker, Cluster, Error, Record, Start, TopicPartition};
+use headwater::{Broker, Cluster, Error, GroupDescription, Record, Start, TopicPartition};
 
-use super::{addresses, open, sent, until};
+use super::{addresses, numbers, open, sent, until};
 
 const PARTITIONS: u32 = 6;
 const RECORDS: u32 = 600;
@@ -45,9 +45,12 @@ fn coordinator(nodes: &[Option<Broker>]) -> usize {
         let status = node.cluster().expect("a cluster").status();
         status.node.is_some() && status.shards.first().is_some_and(|shard| shard.leader == status.node)
     };
-    let find = || nodes.iter().position(|node| node.as_ref().is_some_and(leads));
-    until("a coordinator", || find().is_some());
-    find().expect("there was one")
+    let mut found = None;
+    until("a coordinator", || {
+        found = nodes.iter().position(|node| node.as_ref().is_some_and(leads));
+        found.is_some()
+    });
+    found.expect("there was one")
 }
 
 /// Reads for the group until everything was read, or the broker is closed.
@@ -91,23 +94,32 @@ fn work(broker: &Broker, name: &str, seen: &Mutex<Seen>) {
 fn members_on_three_nodes_share_a_topic_and_go_on_when_the_coordinator_closes() {
     let mut nodes = three();
     let orders = nodes[1].as_ref().unwrap().topic("orders").partitions(PARTITIONS).create().expect("made");
-    sent(&orders, 0..RECORDS / 2);
-    drop(orders);
-    let seen = Mutex::new(Seen::default());
+    let seen = Arc::new(Mutex::new(Seen::default()));
+    let start = |(node, name): (&Broker, &'static str)| {
+        let (node, seen) = (node.clone(), Arc::clone(&seen));
+        until("the topic", || node.topic("orders").open().is_ok());
+        std::thread::spawn(move || work(&node, name, &seen))
+    };
+    let workers: Vec<_> = nodes.iter().flatten().zip(["a", "b", "c"]).map(start).collect();
+    // Or the first might do all of it.
+    let is_shared = |group: GroupDescription| group.members.iter().map(|member| member.partitions.len()).eq([2; 3]);
+    until("a share for everybody", || nodes[1].as_ref().unwrap().group("billing").describe().is_ok_and(is_shared));
+    let mut producer = orders.producer().expect("a producer");
+    for number in 0..RECORDS / 2 {
+        producer.send(Record::new(&number.to_be_bytes()).partition(number % PARTITIONS)).expect("sent");
+    }
+    until("some work of everybody", || seen.lock().unwrap().workers.len() == 3);
+    let gone = coordinator(&nodes);
+    println!("node {gone} coordinates, and closes after {} records", seen.lock().unwrap().done.len());
+    let orders = nodes[(gone + 1) % 3].as_ref().unwrap().topic("orders").open().expect("there");
     std::thread::scope(|scope| {
-        for (node, name) in nodes.iter().zip(["a", "b", "c"]) {
-            let (node, seen) = (node.clone().unwrap(), &seen);
-            until("the topic", || node.topic("orders").open().is_ok());
-            scope.spawn(move || work(&node, name, seen));
-        }
-        until("some work of everybody", || seen.lock().unwrap().workers.len() == 3);
-        let gone = coordinator(&nodes);
-        println!("node {gone} coordinates, and closes after {} records", seen.lock().unwrap().done.len());
+        scope.spawn(|| sent(&orders, RECORDS / 2..RECORDS * 3 / 4));
         nodes[gone].take().unwrap().close(Duration::from_secs(30)).expect("closed");
-        let orders = nodes.iter().flatten().next().unwrap().topic("orders").open().expect("there");
-        sent(&orders, RECORDS / 2..RECORDS);
     });
-    let Seen { done, unsure, .. } = seen.into_inner().unwrap();
+    sent(&orders, RECORDS * 3 / 4..RECORDS);
+    until("all to be read", || workers.iter().all(|worker| worker.is_finished()));
+    workers.into_iter().for_each(|worker| worker.join().expect("it has worked"));
+    let Seen { done, unsure, .. } = &*seen.lock().unwrap();
     let once: BTreeSet<u32> = done.iter().copied().collect();
     assert_eq!(once.len(), done.len(), "records were read again behind their commit");
     println!("{} records once, {} perhaps", done.len(), unsure.difference(&once).count());
@@ -156,7 +168,7 @@ fn a_queue_is_taken_up_on_another_node_with_all_acks() {
     let other = (at + 1) % 3;
     let build = |node: &Option<Broker>| node.as_ref().unwrap().queue("mailers").topic("jobs").build();
     let number = |job: &headwater::Delivery| u32::from_be_bytes(job.record().value().try_into().unwrap());
-    until("the topic", || nodes[other].as_ref().unwrap().topic("jobs").open().is_ok());
+    nodes.iter().flatten().for_each(|node| assert_eq!(numbers(node, "jobs", 20).len(), 20));
     let queue = build(&nodes[other]).expect("opened where nobody coordinates");
     assert!(matches!(build(&nodes[at]), Err(Error::GroupInUse { .. })));
     let mut acked = BTreeSet::new();

@@ -6,6 +6,7 @@ mod random;
 #[path = "../crash/report.rs"]
 mod report;
 mod links;
+mod ports;
 mod simulation;
 
 mod acks;
@@ -20,20 +21,11 @@ mod processes;
 mod transport;
 mod visitors;
 
-use std::collections::BTreeSet;
-use std::net::TcpListener;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use headwater::{Broker, Cluster, Record, Start};
 
-/// Addresses that nobody listens on, and that no other test was given: some are used only much later.
-fn addresses(count: usize) -> Vec<String> {
-    static GIVEN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let free = || TcpListener::bind("127.0.0.1:0").and_then(|port| port.local_addr()).expect("a port").to_string();
-    let is_new = |address: &String| GIVEN.lock().expect("nobody panics with it").insert(address.clone());
-    std::iter::repeat_with(free).filter(is_new).take(count).collect()
-}
+use crate::ports::addresses;
 
 fn open(name: &str, address: &str, seeds: &[String]) -> Broker {
     let cluster = Cluster::new(name, address).seeds(seeds).bootstrap_expect(seeds.len().max(1) as u32).insecure();

@@ -58,11 +58,14 @@ fn who_closes_hands_its_shards_over_and_gets_them_back() {
             }
             longest
         });
-        nodes.remove(0).close(Duration::from_secs(10)).expect("closed");
-        let is_led = |shard: &headwater::ShardStatus| shard.leader.is_some_and(|leader| leader != 1);
-        until("the others to lead", || status(&nodes[0]).shards.iter().all(is_led));
+        let closing = scope.spawn(|| {
+            nodes.remove(0).close(Duration::from_secs(10)).expect("closed");
+            let is_led = |shard: &headwater::ShardStatus| shard.leader.is_some_and(|leader| leader != 1);
+            until("the others to lead", || status(&nodes[0]).shards.iter().all(is_led));
+        });
+        let closed = closing.join();
         is_over.store(true, Ordering::Relaxed);
-        sending.join().expect("it sent")
+        closed.and(sending.join()).expect("both went well")
     });
     println!("while a leader closed, the longest send took {longest:?}");
     let after = terms(&status(&nodes[0]));

@@ -11,8 +11,12 @@ use crate::{addresses, sent, until};
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
 fn node(at: usize, seeds: &[String], dir: &Path) -> Broker {
+    node_with(at, seeds, dir, Duration::from_secs(30))
+}
+
+fn node_with(at: usize, seeds: &[String], dir: &Path, rules_max_age: Duration) -> Broker {
     let cluster = Cluster::new(NAMES[at], &seeds[at]).seeds(seeds).bootstrap_expect(3).insecure();
-    let cluster = cluster.rules_max_age(Duration::from_secs(2));
+    let cluster = cluster.rules_max_age(rules_max_age);
     Broker::builder().data_dir(dir).min_free_bytes(0).cluster(cluster).open().expect("a node")
 }
 
@@ -119,7 +123,7 @@ fn where_there_were_never_rules_a_node_serves_its_clients_also_when_it_starts_al
 fn a_node_that_is_cut_off_allows_nothing_once_it_may_be_wrong() {
     let seeds = addresses(3);
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("a directory")).collect();
-    let mut nodes: Vec<_> = (0..3).map(|at| node(at, &seeds, dirs[at].path())).collect();
+    let mut nodes: Vec<_> = (0..3).map(|at| node_with(at, &seeds, dirs[at].path(), Duration::from_secs(4))).collect();
     sent(&nodes[0].topic("orders").create().expect("made"), 0..10);
     let shop = Principal::user("shop");
     nodes[0].acls().add([may_read(&shop)]).expect("added");

@@ -139,9 +139,10 @@ fn a_reader_does_not_stay_with_a_node_that_hears_of_nothing() {
     let seeds = addresses(3);
     let nodes = ["a", "b", "c"].iter().zip(&seeds);
     let mut nodes: Vec<_> = nodes.map(|(name, address)| open(name, address, &seeds)).collect();
+    sent(&nodes[0].topic("orders").create().expect("made"), 0..10);
+    until("the topic", || nodes.iter().all(|node| node.topic("orders").open().is_ok()));
     let remote = Broker::connect(&seeds).insecure().request_timeout(Duration::from_secs(5)).open().expect("reached");
-    let orders = remote.topic("orders").create().expect("made");
-    sent(&orders, 0..10);
+    let orders = remote.topic("orders").open().expect("there");
     let mut reader = orders.consumer(Start::Latest).build().expect("a reader");
     assert!(reader.poll(Duration::ZERO).expect("polled").is_none());
     drop(nodes.drain(..2));

@@ -5,6 +5,7 @@ It starts its own brokers: HEADWATER names the program. What it prints is descri
 """
 
 import os
+import random
 import socket
 import subprocess
 import tempfile
@@ -39,12 +40,14 @@ class Node:
 
 
 def addresses(count):
-    """Addresses that nobody listens on."""
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    found = [f"127.0.0.1:{each.getsockname()[1]}" for each in sockets]
-    for each in sockets:
-        each.close()
-    return found
+    """Addresses that nobody listens on: below those that the system gives away, also while a node is down."""
+    free = (port for port in random.sample(range(10000, 32000), 1000) if is_free(port))
+    return [f"127.0.0.1:{next(free)}" for _ in range(count)]
+
+
+def is_free(port):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) != 0
 
 
 def brokers(admin):
@@ -55,17 +58,22 @@ def brokers(admin):
         return 0
 
 
-def leader(admin, nodes):
-    """The node that leads partition 0."""
+def leader(admin, nodes, in_sync=3):
+    """The node that leads partition 0, once so many of its replicas are in sync."""
     found = []
 
     def ask():
-        metadata = admin.list_topics("orders", 5)
-        broker = metadata.brokers.get(metadata.topics["orders"].partitions[0].leader)
-        found.extend(node for node in nodes if broker and node.listen == f"{broker.host}:{broker.port}")
-        return found
+        try:
+            metadata = admin.list_topics("orders", 5)
+            partition = metadata.topics["orders"].partitions[0]
+            broker = metadata.brokers[partition.leader]
+        except (confluent_kafka.KafkaException, KeyError):
+            return False  # nobody leads, or who was asked has just gone or come
+        if len(partition.isrs) == in_sync:
+            found.extend(node for node in nodes if node.listen == f"{broker.host}:{broker.port}")
+        return found or time.sleep(0.05)
 
-    until(ask, "somebody leads")
+    until(ask, f"somebody leads, and {in_sync} are in sync")
     return found[0]
 
 
@@ -119,8 +127,11 @@ def killed_leaders(nodes, servers):
         if number % (RECORDS // 3) == 0 and number:
             # The one that was dead before has to be well by now: otherwise only one of three would be left.
             if dead:
+                expect(producer.flush(20), 0, "records without an answer")
                 dead.start()
             dead = leader(admin, nodes)
+        # A little later, when records are on their way again.
+        if dead and number % (RECORDS // 3) == 100:
             dead.kill()
         producer.produce("orders", str(number), partition=number % PARTITIONS, on_delivery=delivered)
         producer.poll(0)
@@ -138,6 +149,7 @@ def killed_leaders(nodes, servers):
 
 def killed_under_kcat(nodes, servers):
     admin = make_orders(servers)
+    leader(admin, nodes)
     # -E: a broker that goes down is no reason to give up.
     kcat = ["kcat", "-b", servers, "-t", "orders", "-p", "0", "-E"]
     reader = subprocess.Popen(kcat + ["-C", "-o", "beginning", "-c", str(RECORDS)], stdout=subprocess.PIPE, text=True)
@@ -150,7 +162,7 @@ def killed_under_kcat(nodes, servers):
     writer.stdin.close()
     expect(writer.wait(), 0, "how the producer ended")
     expect([int(line) for line in reader.stdout], list(range(RECORDS)), "what was read")
-    until(lambda: len(admin.list_topics("orders", 5).topics["orders"].partitions[0].isrs) == 2, "the dead one is missed")
+    leader(admin, nodes, in_sync=2)  # the dead one is missed
 
 
 def transactional(servers):
@@ -220,7 +232,7 @@ def killed_under_transactions(nodes, servers):
 
 
 client("failover", f"{confluent_kafka.__version__}/librdkafka-{confluent_kafka.libversion()[0]}")
-scenario("killed_leaders", lambda: cluster(killed_leaders))
+scenario("killed_leaders", lambda: cluster(killed_leaders), seconds=60)
 scenario("killed_leaders_of_five", lambda: cluster(killed_leaders, 5), seconds=60)
 scenario("killed_under_kcat", lambda: cluster(killed_under_kcat), seconds=60)
 scenario("killed_under_transactions", lambda: cluster(killed_under_transactions), seconds=90)

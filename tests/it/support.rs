@@ -125,10 +125,14 @@ pub(crate) fn numbered(numbers: std::ops::Range<usize>) -> Vec<String> {
 /// Waits until the answer is yes.
 #[track_caller]
 pub(crate) fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let since = Instant::now();
     while !is_so() {
-        assert!(Instant::now() < deadline, "in vain: {what}");
-        thread::yield_now();
+        assert!(since.elapsed() < PATIENCE, "in vain: {what}");
+        // What takes long needs the cores.
+        match since.elapsed() < Duration::from_millis(100) {
+            true => thread::yield_now(),
+            false => thread::sleep(Duration::from_millis(1)),
+        }
     }
 }
 

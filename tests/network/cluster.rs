@@ -4,13 +4,14 @@
 //! refuses or is gone. A record is sent under its number until somebody says where it is.
 
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::thread;
 use std::time::Duration;
 
 use headwater::{Broker, Cluster, Port};
 
 use crate::client::{FETCH, METADATA, PRODUCE, fetch_v4, frame, metadata_v4, produce_v3};
+use crate::ports::addresses;
 use crate::support::{PATIENCE, joined, until};
 
 pub(crate) const FIND_COORDINATOR: i16 = 10;
@@ -23,8 +24,7 @@ const UNKNOWN_MEMBER_ID: i16 = 25;
 
 /// Three nodes, each with a port that the others know.
 pub(crate) fn open() -> Vec<(Port, Broker)> {
-    let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
-    let seeds = listeners.map(|listener| listener.local_addr().expect("it is bound").to_string());
+    let seeds = addresses(3);
     let open = |(name, address): (&str, &String)| {
         let cluster = Cluster::new(name, address).seeds(&seeds).bootstrap_expect(3).insecure();
         let broker = Broker::builder().in_memory().cluster(cluster).open().expect("a node");

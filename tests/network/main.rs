@@ -3,6 +3,8 @@
 //! What fails here in the field: a client that cannot connect, one that is kept waiting by another, or a stranger who
 //! takes the whole process down. What the answers say is tested beside the handlers.
 
+#[path = "../cluster/ports.rs"]
+mod ports;
 #[path = "../crash/random.rs"]
 #[allow(dead_code, reason = "it is made for `crash`, and some of it serves here")]
 mod random;

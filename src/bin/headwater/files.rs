@@ -40,7 +40,7 @@ impl Files {
     fn partitions(&self, directory: &Directory) -> Result<Vec<TopicPartition>, Failure> {
         let is_wanted = |place: &TopicPartition| {
             let name = place.topic.as_str();
-            self.topic.as_ref().map_or(!name.starts_with("__"), |topic| topic == name)
+            self.topic.as_ref().map_or(!place.topic.is_internal(), |topic| topic == name)
                 && self.partition.is_none_or(|partition| partition == place.partition)
         };
         let mut partitions = directory.partitions();

@@ -142,7 +142,7 @@ fn is_all_over(nodes: &[Broker]) -> bool {
 /// What readers of a partition on a node are told of aborted transactions: first offsets and producers.
 fn aborted(node: &Broker, index: u32) -> Vec<(Offset, i64)> {
     let (partition, book) = (partition(node, index), Transactions::of(node).book().expect("it is read"));
-    book.expect("there are some").aborted(partition.log().place(), 0..partition.log().end())
+    book.map(|book| book.aborted(partition.log().place(), 0..partition.log().end())).unwrap_or_default()
 }
 
 #[test]
@@ -171,6 +171,7 @@ fn a_batch_that_comes_behind_the_end_of_its_transaction_is_refused_by_all_nodes(
     successor.send(other, 0, 0).expect("it is open");
     successor.end(coordinator, Outcome::Committed);
     until("all read of the abort", || nodes.iter().all(|node| aborted(node, 0) == [(0, loader.id)]));
+    until("the last marker", || partition(other, 0).log().end() >= 6);
     assert_eq!(partition(other, 0).log().end(), 6, "three records and their markers");
 }
 
@@ -209,7 +210,7 @@ fn what_a_lost_coordinator_has_decided_the_next_one_carries_out_by_itself() {
 #[test]
 fn a_transaction_whose_time_is_up_is_given_up_though_nobody_asks() {
     let (nodes, at) = open();
-    let loader = Loader::begin(&nodes[at], "loader", Duration::from_millis(500));
+    let loader = Loader::begin(&nodes[at], "loader", Duration::from_secs(5));
     loader.add(&nodes[at]);
     loader.send(&nodes[at], 1, 0).expect("it is open");
     until("somebody gives it up", || nodes.iter().all(|node| aborted(node, 1) == [(0, loader.id)]));
@@ -240,8 +241,8 @@ fn checkpoint(node: &Broker) {
         let noted = || raft.metrics().borrow().snapshot.map(|noted| noted.index);
         let applied = raft.metrics().borrow().last_applied.map(|applied| applied.index);
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-        runtime.block_on(raft.trigger().snapshot()).expect("it runs");
-        until("it is noted", || noted() >= applied);
+        // The engine passes over it while it is making one.
+        until("it is noted", || runtime.block_on(raft.trigger().snapshot()).is_ok() && noted() >= applied);
         runtime.block_on(raft.trigger().purge_log(noted().expect("it was noted"))).expect("it runs");
         until("the rest is gone", || raft.metrics().borrow().purged.map(|purged| purged.index) >= applied);
     }

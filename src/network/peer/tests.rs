@@ -214,7 +214,8 @@ fn visitors_leave_room_for_nodes() {
         };
         let visitors = [come(Hello::VISITOR).await, come(Hello::VISITOR).await, come(Hello::VISITOR).await];
         assert_eq!(visitors.each_ref().map(|(_, is_answered)| *is_answered), [true, true, false]);
-        drop(visitors.into_iter().nth(2));
+        let [_first, _second, refused] = visitors;
+        drop(refused);
         assert!(come(1).await.1, "there is no room for a node");
         serving.abort();
     });
