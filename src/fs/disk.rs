@@ -254,7 +254,7 @@ impl DiskFile {
     fn allocate_by_writing(&self, range: Range<u64>) -> io::Result<()> {
         self.for_each_block(range, |at, block| {
             let read = self.read_at(block, at)?;
-            if block[..read].iter().all(|byte| *byte == 0) { self.write_at(&block[..read], at) } else { Ok(()) }
+            if super::is_zeros(&block[..read]) { self.write_at(&block[..read], at) } else { Ok(()) }
         })
     }
 

@@ -148,3 +148,9 @@ impl Region {
         self.len() == 0
     }
 }
+
+/// Whether there is nothing but zeros. Page by page: a comparison of slices is many times as fast as a loop over bytes.
+pub(crate) fn is_zeros(bytes: &[u8]) -> bool {
+    static ZEROS: [u8; 4096] = [0; _];
+    bytes.chunks(ZEROS.len()).all(|chunk| ZEROS.starts_with(chunk))
+}

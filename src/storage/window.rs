@@ -4,7 +4,7 @@
 
 use std::io;
 
-use crate::fs::File;
+use crate::fs::{File, is_zeros};
 use crate::storage::frame::{self, Frame, HEAD_LEN, Head, Kind, Place};
 use crate::storage::segment::{Header, Span};
 use crate::types::Offset;
@@ -99,7 +99,7 @@ pub(crate) fn has_bytes(file: &dyn File, mut position: u64, end: u64) -> io::Res
         if read == 0 {
             return Ok(false);
         }
-        if buffer[..read].iter().any(|byte| *byte != 0) {
+        if !is_zeros(&buffer[..read]) {
             return Ok(true);
         }
         position += read as u64;

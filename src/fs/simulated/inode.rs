@@ -13,8 +13,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::fs::Region;
 use crate::fs::simulated::random::Random;
+use crate::fs::{Region, is_zeros};
 use crate::sync::Mutex;
 
 /// The number of a file, kept over renames and crashes.
@@ -365,8 +365,7 @@ impl Image {
         }
         let within = (len % page_bytes) as usize;
         let last = (len / page_bytes) as usize;
-        let ends_in_zeros =
-            self.page(last).is_none_or(|page| bytemuck::cast_slice::<u64, u8>(page)[within..].iter().all(|b| *b == 0));
+        let ends_in_zeros = self.page(last).is_none_or(|page| is_zeros(&bytemuck::cast_slice(page)[within..]));
         if within > 0
             && !ends_in_zeros
             && let Some(page) = &mut Arc::make_mut(&mut self.pages)[last]
