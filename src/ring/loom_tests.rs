@@ -1,7 +1,9 @@
 //! Every order in which two or three threads can meet in these mechanisms, up to a bound on preemptions.
 //!
-//! `.ci/with-cfg loom cargo test --release --lib ring::` runs them. A model explores up to three preemptions
-//! an execution; `LOOM_MAX_PREEMPTIONS=n` sets another bound. Three things keep a model honest: it asserts how many
+//! `.ci/with-cfg loom cargo test --release --manifest-path tests/ring/Cargo.toml ring::` runs them.
+//! A model explores up to three preemptions an execution; `LOOM_MAX_PREEMPTIONS=n` sets another bound.
+//!
+//! Three things keep a model honest: it asserts how many
 //! executions it explored at least, since loom can silently explore a single one; it has a twin for each bug that
 //! someone could make in it, which must fail; and the main thread only spawns, joins and then looks.
 

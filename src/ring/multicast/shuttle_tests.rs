@@ -1,6 +1,6 @@
 //! More threads than the models of `loom_tests` can have, in as many random orders as there is time for.
 //!
-//! `.ci/with-cfg shuttle cargo test --release --lib ring::multicast::shuttle` runs them. Shuttle takes every
+//! `bash .ci/run "random orders"` runs them. Shuttle takes every
 //! atomic access for sequentially consistent: what it looks for is lost wake-ups and values, not orderings. Each test
 //! prints its seed and how many executions there were, and asserts a floor; `HEADWATER_SHUTTLE_SEED=n` runs that seed
 //! again. Each seeded bug that needs no weak memory to do harm must be found.
