@@ -379,6 +379,12 @@ impl Journal {
         self.claim().map_or_else(|| self.log().end(), Claim::end)
     }
 
+    /// How far somebody has to [wait](Self::sync_to) who does not care when a change is safe, for it not to be held back (J-5);
+    /// `None` where no other host has the log.
+    pub(crate) fn backlog_before(&self, end: Offset) -> Option<Offset> {
+        self.claim().map(|_| end.saturating_sub(Offset::from(claim::GAP) - 1))
+    }
+
     /// Whether another host keeps the table by now: what this one knows is old, and it can note nothing more.
     pub(crate) fn is_lost(&self) -> bool {
         self.claim().is_some_and(Claim::is_lost)

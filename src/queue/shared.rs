@@ -223,20 +223,21 @@ impl Shared {
 
     /// Waits until what the journal says is as safe as the settings ask for.
     pub(crate) fn wait_for(&self, end: Offset) -> Result<()> {
-        match self.settings.ack_acks {
-            Acks::Synced | Acks::Replicated if !seeded_bug!("queue_acks_before_sync") => {
-                self.table.journal().sync_to(end)
-            }
-            _ => Ok(()),
-        }
+        self.awaited(end).map_or(Ok(()), |end| self.table.journal().sync_to(end))
     }
 
     /// As [`wait_for`](Self::wait_for), for tasks.
     pub(crate) async fn until_safe(&self, end: Offset) -> Result<()> {
-        if self.settings.ack_acks == Acks::Appended {
-            return Ok(());
-        }
+        let Some(end) = self.awaited(end) else { return Ok(()) };
         self.table.journal().until_synced(end).await
+    }
+
+    /// How far the journal has to be safe for that.
+    fn awaited(&self, end: Offset) -> Option<Offset> {
+        match self.settings.ack_acks {
+            Acks::Synced | Acks::Replicated if !seeded_bug!("queue_acks_before_sync") => Some(end),
+            _ => self.table.journal().backlog_before(end),
+        }
     }
 
     /// Gives a job back, to come again after `delay`, or by backoff. One that has used up its deliveries becomes a dead
