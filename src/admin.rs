@@ -398,8 +398,13 @@ impl GroupHandle {
             let places: Vec<_> = offsets.iter().map(|at| self.place(&at.partition)).collect::<Result<_>>()?;
             queues.journal().sync_to(queues.begin_anew(&self.name, &places)?)?;
         }
-        let mut beyond = offsets.into_iter().filter(|at| at.offset > at.log.end);
-        beyond.try_for_each(|at| self.set_offsets(&[(at.partition, at.log.end)], &at.metadata))
+        for at in offsets.into_iter().filter(|at| at.offset > at.log.end) {
+            // Whatever its name: Kafka's clients call their groups as they like.
+            let (topic, partition) = self.place(&at.partition)?;
+            let commits = vec![Commit { topic, partition, offset: at.log.end }];
+            self.broker.inquire(Inquiry::Set { group: self.name.clone(), commits, metadata: at.metadata })?;
+        }
+        Ok(())
     }
 
     fn set(&self, targets: &[Target], metadata: &str) -> Result<()> {

@@ -40,6 +40,9 @@ impl Node {
         if is_visitor && !request.is_for_visitors() {
             return refuse("only a node may ask for that"); // V-1
         }
+        if (is_visitor || matches!(request, Request::Join { .. })) && self.is_recovering() {
+            return Vec::new();
+        }
         match request {
             // Who is not ready has no answer: it is as if it were not there.
             Request::Append { replica, request, has_majority } => {
@@ -150,7 +153,7 @@ impl Node {
     }
 
     async fn let_in(&self, name: String, address: String, attempt: u64) -> Result<Charter, Fault> {
-        let identity = self.accepted().filter(|identity| !identity.is_alone).ok_or(Fault::NotReady)?;
+        let identity = self.accepted().ok_or(Fault::NotReady)?;
         let members = self.ledger().ok_or(Fault::NotReady)?.members();
         if let Some((id, member)) = members.all.iter().find(|(_, member)| member.name == name)
             && member.address != address

@@ -101,10 +101,11 @@ pub struct NodeBuilder {
 }
 
 impl NodeBuilder {
-    /// Opens the broker. It does not wait for the others: what needs them waits, each for itself.
+    /// Opens the broker. It does not wait for the others: what needs them waits, each for itself. It does wait for
+    /// the end of a [recovery](Cluster::recover_alone), also of one that was interrupted.
     ///
     /// # Errors
-    /// As [`BrokerBuilder::open`]; [`Error::InvalidConfig`], [`Error::Listen`].
+    /// As [`BrokerBuilder::open`]; [`Error::InvalidConfig`], [`Error::Listen`]; [`Error::Timeout`] in a recovery.
     pub fn open(self) -> Result<Broker> {
         self.cluster.check()?;
         let broker = self.broker.for_node().open()?;

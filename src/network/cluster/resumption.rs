@@ -20,8 +20,15 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// [`Error::Timeout`], or why the node has failed.
 pub(crate) fn resume(broker: &Broker, node: &Arc<Node>) -> Result<()> {
     wait_for(node, until_leading(Arc::clone(node)))?;
-    broker.groups()?.iter().try_for_each(|listed| broker.group(&listed.group).rewind_to_ends())?;
+    for listed in unless_damaged(broker.groups())? {
+        unless_damaged(broker.group(&listed.group).rewind_to_ends())?;
+    }
     wait_for(node, close_the_past(Arc::clone(node)))
+}
+
+/// Nobody is left to repair a journal. Whoever needs it is told so, and it keeps nobody from the records.
+fn unless_damaged<T: Default>(result: Result<T>) -> Result<T> {
+    result.or_else(|error| if matches!(error, Error::Damaged(_)) { Ok(T::default()) } else { Err(error) })
 }
 
 fn wait_for(node: &Node, step: impl Future<Output = Result<()>> + Send + 'static) -> Result<()> {
@@ -53,4 +60,30 @@ async fn close_the_past(node: Arc<Node>) -> Result<()> {
 async fn pause(node: &Node) -> Result<()> {
     sleep(PAUSE).await;
     node.failure().map_or(Ok(()), Err)
+}
+
+#[cfg(test)]
+mod tests {
+    // Each start would try it again, and fail: the node could never be opened.
+
+    use super::*;
+    use crate::fs::Simulated;
+    use crate::group::offsets::Commit;
+    use crate::network::cluster::settings::Cluster;
+
+    #[test]
+    fn a_group_with_a_name_that_only_kafkas_clients_may_give_is_set_back_too() {
+        let (disk, cluster) = (Simulated::memory(), Cluster::new("a", "127.0.0.1:0").shards(1).insecure());
+        let open =
+            |cluster| Broker::builder().fs(disk.clone()).data_dir("/data").min_free_bytes(0).cluster(cluster).open();
+        let node = open(cluster.clone()).expect("a node");
+        let topic = node.topic("orders").create().expect("made").id();
+        let offsets = node.all_groups().offsets().expect("it coordinates");
+        let end = offsets.commit("billing:v2", &[Commit { topic, partition: 0, offset: 7 }]).expect("noted");
+        offsets.journal().sync_to(end).expect("decided");
+        let lost = node.cluster().expect("a cluster").status().cluster.expect("it has one");
+        node.close(Duration::from_secs(30)).expect("closed");
+        let left = open(cluster.recover_alone(lost)).expect("it goes on");
+        assert_eq!(left.group("billing:v2").offsets().expect("known")[0].offset, 0);
+    }
 }

@@ -33,7 +33,7 @@ pub fn open(broker: BrokerBuilder) -> Result<Broker> {
 }
 
 /// Makes a broker one of several, as [`NodeBuilder::open`](crate::NodeBuilder::open) does, on the current runtime. It
-/// ends with the broker.
+/// ends with the broker. Not for `recover_alone`, whose end waits as a thread.
 ///
 /// # Errors
 /// As there.
