@@ -33,6 +33,7 @@ fn a_coordinator_that_has_a_successor_stores_nothing() {
 #[test]
 fn a_member_that_commits_a_partition_that_is_not_its_own_stores_nothing_and_is_evicted() {
     leaves_nothing(|node, commit, parcels| {
+        node.all_groups().offsets().expect("it coordinates");
         let member = node.all_groups().admit("billing", JoinSpec::alone(), Arrival::First).expect("a member");
         assert_eq!(member.commit_with(&[commit], parcels).expect_err("refused").kind(), "evicted");
         assert!(!member.is_here(), "its next commit would pass over these records (A-4)");
