@@ -66,62 +66,62 @@ const MACHINE_PATHS: [&str; 5] = [
 
 #[test]
 fn a_module_uses_only_modules_above_it_and_names_the_owner() {
-    expect_none(&layers(&Tree::of_this_crate()));
+    expect_none(&layers(Tree::of_this_crate()));
 }
 
 #[test]
 fn every_module_stands_under_a_heading_of_lib_rs_and_no_file_is_left_out() {
-    expect_none(&headings(&Tree::of_this_crate()));
+    expect_none(&headings(Tree::of_this_crate()));
 }
 
 #[test]
 fn every_rust_file_says_first_what_it_is_for() {
-    expect_none(&purposes(&Tree::of_this_crate()));
+    expect_none(&purposes(Tree::of_this_crate()));
 }
 
 #[test]
 fn unsafe_code_stands_only_in_the_ring_and_in_the_map() {
-    expect_none(&unsafe_homes(&Tree::of_this_crate()));
+    expect_none(&unsafe_homes(Tree::of_this_crate()));
 }
 
 #[test]
 fn every_rule_of_the_format_is_kept_by_code_and_pinned_by_a_test() {
-    expect_none(&format_rules(&Tree::of_this_crate()));
+    expect_none(&format_rules(Tree::of_this_crate()));
 }
 
 #[test]
 fn every_atomic_access_names_its_partner() {
-    expect_none(&orderings(&Tree::of_this_crate()));
+    expect_none(&orderings(Tree::of_this_crate()));
 }
 
 #[test]
 fn atomics_and_locks_come_through_their_door() {
-    expect_none(&doors(&Tree::of_this_crate()));
+    expect_none(&doors(Tree::of_this_crate()));
 }
 
 #[test]
 fn nothing_is_left_unfinished_and_nothing_names_a_machine() {
-    expect_none(&unwanted_words(&Tree::of_this_crate()));
+    expect_none(&unwanted_words(Tree::of_this_crate()));
 }
 
 #[test]
 fn no_source_file_is_too_long_to_be_read() {
-    expect_none(&lengths(&Tree::of_this_crate()));
+    expect_none(&lengths(Tree::of_this_crate()));
 }
 
 #[test]
 fn the_architecture_is_short_and_names_every_module() {
-    expect_none(&architecture(&Tree::of_this_crate()));
+    expect_none(&architecture(Tree::of_this_crate()));
 }
 
 #[test]
 fn the_readme_shows_how_to_try_it_and_how_to_test_it() {
-    expect_none(&readme(&Tree::of_this_crate()));
+    expect_none(&readme(Tree::of_this_crate()));
 }
 
 #[test]
 fn lock_file_and_licences_are_there_and_the_crate_is_no_workspace() {
-    expect_none(&package(&Tree::of_this_crate()));
+    expect_none(&package(Tree::of_this_crate()));
 }
 
 /// Fails with all findings, one a line, as `file:line: message`.

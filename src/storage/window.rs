@@ -73,7 +73,11 @@ impl<'a> Window<'a> {
             return Ok(());
         }
         let wanted = len.max(Self::PIECE).min(self.header.bytes - position);
-        self.bytes.resize(wanted as usize, 0);
+        match wanted as usize {
+            // Not `resize`: in an unoptimised build it writes byte by byte, which dominates the crash tests.
+            wanted if wanted > self.bytes.len() => self.bytes = vec![0; wanted],
+            wanted => self.bytes.truncate(wanted),
+        }
         let mut filled = 0;
         while filled < self.bytes.len() {
             match self.file.read_at(&mut self.bytes[filled..], position + filled as u64)? {

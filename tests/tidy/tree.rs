@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
+use std::sync::LazyLock;
 
 use super::rust::{inline_modules, is_for_tests, item_before, split, tokens};
 
@@ -39,7 +40,13 @@ pub(crate) fn finding(path: &str, line: usize, message: impl Into<String>) -> Fi
 }
 
 impl Tree {
-    pub(crate) fn of_this_crate() -> Self {
+    /// Returns this crate's tree. It is read and parsed once for all tests.
+    pub(crate) fn of_this_crate() -> &'static Self {
+        static TREE: LazyLock<Tree> = LazyLock::new(Tree::read_this_crate);
+        &TREE
+    }
+
+    fn read_this_crate() -> Self {
         let root = Path::new(env!("CARGO_MANIFEST_DIR"));
         let mut files = BTreeMap::new();
         collect(root, root, &mut files);

@@ -261,8 +261,13 @@ impl Content {
             }
             let clean = self.clean.page(page).unwrap_or(&NO_PAGE);
             for (sector, (live, clean)) in live.chunks(SECTOR_WORDS).zip(clean.chunks(SECTOR_WORDS)).enumerate() {
-                // No early exit: the loop is unrolled, and almost every sector is clean.
-                let difference = live.iter().zip(clean).fold(0, |all, (live, clean)| all | live.load(RELAXED) ^ clean);
+                // No early exit: the loop is unrolled, and almost every sector is clean. No iterators: unoptimised
+                // tests spend much of their time here.
+                let (mut word, mut difference) = (0, 0);
+                while word < live.len() {
+                    difference |= live[word].load(RELAXED) ^ clean[word];
+                    word += 1;
+                }
                 if difference != 0 {
                     found((page * PAGE_SECTORS + sector) as u32);
                 }
@@ -380,16 +385,20 @@ impl Image {
 fn copy_out(words: &[AtomicU64], at: u64, buf: &mut [u8]) {
     let (first, skip) = ((at / WORD_BYTES) as usize, (at % WORD_BYTES) as usize);
     let (head, rest) = buf.split_at_mut(if skip == 0 { 0 } else { (8 - skip).min(buf.len()) });
-    let mut words = words.get(first..).unwrap_or_default().iter().map(|word| word.load(RELAXED).to_ne_bytes());
+    let load = |word: usize| words.get(word).map_or([0; 8], |word| word.load(RELAXED).to_ne_bytes());
     if !head.is_empty() {
-        head.copy_from_slice(&words.next().unwrap_or_default()[skip..skip + head.len()]);
+        head.copy_from_slice(&load(first)[skip..skip + head.len()]);
     }
+    let first = first + usize::from(!head.is_empty());
     let (whole, tail) = rest.as_chunks_mut();
-    for (to, from) in whole.iter_mut().zip(words.by_ref()) {
-        *to = from;
+    // No iterators, as in `find_dirty`.
+    let (mut word, count) = (0, whole.len().min(words.len().saturating_sub(first)));
+    while word < count {
+        whole[word] = words[first + word].load(RELAXED).to_ne_bytes();
+        word += 1;
     }
     if !tail.is_empty() {
-        tail.copy_from_slice(&words.next().unwrap_or_default()[..tail.len()]);
+        tail.copy_from_slice(&load(first + whole.len())[..tail.len()]);
     }
 }
 
