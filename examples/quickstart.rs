@@ -1,12 +1,14 @@
 //! Quickstart: 20,013 flights go into a topic, and a consumer group reads them and works out who was late.
 //!
 //! ```text
-//! cargo run --release --example quickstart                # writes the flights, reads them, commits
-//! cargo run --release --example quickstart                # finds them there, and nothing left to read
-//! cargo run --release --example quickstart -- --again     # writes them once more, reads only what is new
+//! cargo run --example quickstart                # writes the flights, reads them, commits
+//! cargo run --example quickstart                # finds them there, and nothing left to read
+//! cargo run --example quickstart -- --again     # writes them once more, reads only what is new
 //! ```
 //! Options: `--dir DIR` (default: `target/quickstart` in this project), `--group NAME` (default: `delays`; another
 //! group begins at the start), `--stop-after N` (end after about N records, as if interrupted), `--again`.
+//!
+//! With `cargo run --release` the first build takes longer, and the printed rates are those of an optimised program.
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "it is a program")]
 
 use std::collections::BTreeMap;
@@ -46,6 +48,9 @@ fn run(options: &Options) -> Result<(), Box<dyn Error>> {
         println!("  found {} records there; `--again` writes them once more", grouped(records(&flights)?));
     }
     read(&broker, options)?;
+    if cfg!(debug_assertions) {
+        println!("This build is not optimised. For realistic rates, run it with `cargo run --release`.");
+    }
 
     broker.close(Duration::from_secs(10))?;
     Ok(())

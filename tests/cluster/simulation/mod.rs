@@ -3,7 +3,7 @@
 //! events.
 //!
 //! - `HEADWATER_SEED`: run this one life and nothing else, and say what happened in it.
-//! - `HEADWATER_SEEDS`: how many lives are tried (300 in release, few in debug builds).
+//! - `HEADWATER_SEEDS`: how many seeds run besides the kept ones (300 in release builds, none in debug builds).
 
 pub(crate) mod history;
 mod host;
@@ -33,7 +33,7 @@ fn whatever_happens_to_the_hosts_each_record_is_there_once_and_in_the_same_place
         return live(seed);
     }
     let row = Row::begin(11, "hosts, disks, links and clocks of a cluster", "seeds");
-    let wanted = setting("HEADWATER_SEEDS").unwrap_or(if cfg!(debug_assertions) { 4 } else { 300 });
+    let wanted = setting("HEADWATER_SEEDS").unwrap_or(if cfg!(debug_assertions) { 0 } else { 300 });
     let seed = |number: u64| KEPT.get(number as usize).copied().unwrap_or_else(|| number - KEPT.len() as u64);
     let name = |number| {
         let seed = seed(number);
