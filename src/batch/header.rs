@@ -147,6 +147,11 @@ impl BatchHeader {
         self.attributes & CONTROL_BIT != 0
     }
 
+    /// Returns whether the batch is part of a transaction: its records, or its marker.
+    pub(crate) fn is_transactional(&self) -> bool {
+        self.attributes & TRANSACTIONAL_BIT != 0
+    }
+
     pub(crate) fn compression(&self) -> Compression {
         self.compression
     }
@@ -197,6 +202,17 @@ pub(crate) fn has_producer(bytes: &[u8]) -> bool {
 pub(crate) fn crc_of(batch: &[u8]) -> u32 {
     // Not `checksum(Crc32Iscsi, …)`: that looks the algorithm up, which costs a small batch as much again.
     crc_fast::crc32_iscsi(&batch[ATTRIBUTES_AT..])
+}
+
+/// Sets the length and the CRC of the batch that is exactly `batch`, after its records or its header were changed.
+///
+/// # Panics
+/// If `batch` is shorter than a header or longer than [`BATCH_LEN_MAX`].
+pub(crate) fn reseal(batch: &mut [u8]) {
+    let length = i32::try_from(batch.len() - LENGTH_EXCLUDES).expect("a batch is shorter than 2 GiB");
+    put_field(batch, BATCH_LENGTH_AT, length.to_be_bytes());
+    let crc = crc_of(batch);
+    put_field(batch, CRC_AT, crc.to_be_bytes());
 }
 
 #[inline]

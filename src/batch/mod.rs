@@ -24,8 +24,8 @@ pub(crate) mod decode;
 pub(crate) mod compression;
 #[cfg(feature = "network")]
 pub(crate) mod foreign;
-#[cfg(feature = "network")]
 pub(crate) mod marker;
+pub(crate) mod numbering;
 
 pub(crate) use decode::BatchView;
 pub use decode::Headers;

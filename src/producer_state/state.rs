@@ -15,18 +15,14 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
+pub use crate::batch::numbering::SEQUENCE_HEADER;
+use crate::batch::numbering::numbers;
+pub(crate) use crate::batch::numbering::{NAMED, number_of};
 use crate::batch::{BatchError, BatchView};
 use crate::error::Error;
 use crate::producer_state::transactions::OpenTransactions;
-use crate::record::RecordView;
 use crate::types::{Offset, Timestamp, TopicPartition};
 
-/// The header that carries the number of a record that was sent by a named producer: eight bytes, big-endian. It is
-/// the record's last header.
-pub const SEQUENCE_HEADER: &str = "hw-seq";
-
-/// Ids from here on belong to named producers (F-19).
-pub(crate) const NAMED: i64 = 1 << 62;
 /// Batches of a producer that are known again when they come again: as many as Kafka's clients have on their way.
 pub(crate) const BATCHES_KEPT: usize = 5;
 /// How long a producer without a name is remembered after its last batch (Kafka's `producer.id.expiration.ms`).
@@ -118,13 +114,6 @@ pub(crate) fn sequence_after(sequence: i32, by: u32) -> i32 {
     i32::try_from(sum % (i64::from(i32::MAX) + 1)).expect("the remainder is below 2^31")
 }
 
-/// The number that a named producer's user gave to a record.
-pub(crate) fn number_of(record: &RecordView<'_>) -> Option<u64> {
-    let last = record.headers().last()?;
-    let value = last.value.filter(|_| last.name == SEQUENCE_HEADER)?;
-    value.try_into().ok().map(u64::from_be_bytes)
-}
-
 impl Claim {
     /// What a batch says; `None` for one without a producer.
     ///
@@ -135,13 +124,12 @@ impl Claim {
         if header.producer_id < 0 || header.is_control() {
             return Ok(None);
         }
-        let numbers = if header.producer_id >= NAMED { numbers(batch)? } else { None };
         Ok(Some(Self {
             producer_id: header.producer_id,
             epoch: header.producer_epoch,
             first: header.base_sequence,
             last: sequence_after(header.base_sequence.max(0), header.last_offset_delta.unsigned_abs()),
-            numbers,
+            numbers: numbers(batch)?,
         }))
     }
 
@@ -159,16 +147,6 @@ impl Claim {
         }
         Ok(())
     }
-}
-
-/// The first and last number of a named producer's batch. Both are there, or it was not written by one.
-fn numbers(batch: &BatchView<'_>) -> Result<Option<(u64, u64)>, BatchError> {
-    let mut range: Option<(u64, u64)> = None;
-    for record in batch.records() {
-        let Some(number) = number_of(&record?) else { continue };
-        range = Some(range.map_or((number, number), |(first, last)| (first, last.max(number))));
-    }
-    Ok(range)
 }
 
 impl Refusal {

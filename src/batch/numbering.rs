@@ -1,0 +1,43 @@
+//! The numbers that the user of a named producer gives to its records, and where a batch stores them (F-19, F-22).
+
+use crate::batch::BatchError;
+use crate::batch::decode::BatchView;
+use crate::record::RecordView;
+
+/// The header that carries the number of a record that was sent by a named producer: eight bytes, big-endian. It is
+/// the record's last header.
+pub const SEQUENCE_HEADER: &str = "hw-seq";
+
+/// Ids from here on belong to named producers (F-19).
+pub(crate) const NAMED: i64 = 1 << 62;
+/// Attribute of a batch that compaction has emptied: its base timestamp holds the highest number of the removed records.
+/// Kafka assigns attribute bits from the low end, and its clients ignore those that they do not know.
+pub(crate) const LAST_NUMBER_BIT: i16 = 1 << 14; // F-22
+
+/// The number that a named producer's user gave to a record.
+pub(crate) fn number_of(record: &RecordView<'_>) -> Option<u64> {
+    let last = record.headers().last()?;
+    let value = last.value.filter(|_| last.name == SEQUENCE_HEADER)?;
+    value.try_into().ok().map(u64::from_be_bytes)
+}
+
+/// Returns the first and last number of a batch, or `None` if no named producer wrote it.
+///
+/// # Errors
+/// [`BatchError`] if the records cannot be read.
+pub(crate) fn numbers(batch: &BatchView<'_>) -> Result<Option<(u64, u64)>, BatchError> {
+    let header = batch.header();
+    if header.producer_id < NAMED {
+        return Ok(None);
+    }
+    if header.attributes & LAST_NUMBER_BIT != 0 {
+        let last = header.base_timestamp.0.cast_unsigned();
+        return Ok(Some((last, last)));
+    }
+    let mut range: Option<(u64, u64)> = None;
+    for record in batch.records() {
+        let Some(number) = number_of(&record?) else { continue };
+        range = Some(range.map_or((number, number), |(first, last)| (first, last.max(number))));
+    }
+    Ok(range)
+}
