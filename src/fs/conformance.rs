@@ -41,6 +41,58 @@ pub(super) fn check_unified_cache(fs: &dyn Fs, root: &Path) {
     fs.remove(&path).expect("remove");
 }
 
+/// Checks which operations take blocks on a file system with sparse files.
+pub(super) fn check_allocation(fs: &dyn Fs, root: &Path) {
+    const MIB: u64 = 1 << 20;
+    let path = root.join("sparse");
+    let file = fs.create(&path).expect("create");
+    // In whole MiB, which leaves room for metadata and for any block size.
+    let allocated = || {
+        file.sync_data().expect("sync_data");
+        fs.allocated(&path).expect("allocated") / MIB
+    };
+    file.set_len(16 * MIB).expect("set_len");
+    assert_eq!(allocated(), 0, "a length takes blocks");
+    file.zero(5..16 * MIB - 5).expect("zero");
+    assert_eq!(allocated(), 0, "zeroing allocated a hole");
+    let data: Vec<u8> = (0..MIB / 8).flat_map(|_| fs.random().to_ne_bytes()).collect();
+    file.write_at(&data, 4 * MIB).expect("write_at");
+    assert_eq!(allocated(), 1, "a write into a hole takes the blocks that it covers");
+    file.allocate(4 * MIB..7 * MIB).expect("allocate");
+    assert_eq!(allocated(), 3, "allocation takes the blocks that are missing");
+    file.zero(5 * MIB + 3..16 * MIB).expect("zero");
+    assert_eq!(allocated(), 1, "zeroing frees whole blocks");
+    file.set_len(MIB).expect("set_len");
+    assert_eq!(allocated(), 0, "truncation frees blocks");
+    fs.remove(&path).expect("remove");
+}
+
+/// Checks which operations need a file descriptor. The process must be limited to a few of them.
+pub(super) fn check_descriptor_limit(fs: &dyn Fs, root: &Path) {
+    const EMFILE: i32 = 24;
+    let (path, other) = (root.join("file"), root.join("other"));
+    let file = fs.create(&path).expect("create");
+    let boot_id = fs.boot_id().expect("boot_id");
+    let mut held: Vec<_> = std::iter::from_fn(|| fs.open_read(&path).ok()).take(1000).collect();
+    let refused = [
+        fs.open(&path).err(),
+        fs.open_read(&path).err(),
+        fs.create(&other).err(),
+        fs.lock(&other).err(),
+        fs.list(root).err(),
+        fs.sync_dir(root).err(),
+    ];
+    assert_eq!(refused.map(|error| error?.raw_os_error()), [Some(EMFILE); 6]);
+    file.write_at(&[1; 8], 0).expect("an open file needs no other descriptor");
+    file.sync_data().expect("sync_data");
+    assert_eq!(fs.boot_id().expect("boot_id"), boot_id);
+    fs.allocated(&path).expect("allocated");
+    fs.rename(&path, &other).expect("rename");
+    let _region = held.pop().expect("one was opened").map(8).expect("map");
+    assert_eq!(names(fs, root), ["other"], "a map does not keep its descriptor");
+    fs.remove(&other).expect("remove");
+}
+
 fn names_are_taken_given_and_listed(fs: &dyn Fs, root: &Path) {
     let (a, b) = (root.join("a"), root.join("b"));
     assert_eq!(fs.open(&a).expect_err("nothing is there").kind(), ErrorKind::NotFound);

@@ -9,6 +9,7 @@ use std::hash::BuildHasher;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use crate::fs::{File, Fs, Region};
@@ -184,11 +185,15 @@ impl File for DiskFile {
     }
 
     fn zero(&self, range: Range<u64>) -> io::Result<()> {
-        let range = range.start..range.end.min(self.len()?);
-        if range.is_empty() || has_zeroed(&self.file, &range)? {
-            return Ok(());
+        let len = self.len()?;
+        let range = range.start.min(len)..range.end.min(len);
+        let block = BLOCK_BYTES as u64;
+        let whole = range.start.next_multiple_of(block)..range.end / block * block;
+        if whole.is_empty() || !punch_hole(&self.file, &whole)? {
+            return self.zero_by_writing(range);
         }
-        self.for_each_block(range, |at, block| self.write_at(&[0; BLOCK_BYTES][..block.len()], at))
+        self.zero_by_writing(range.start..whole.start)?;
+        self.zero_by_writing(whole.end..range.end)
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -233,6 +238,9 @@ impl File for DiskFile {
         if self.len()? < len as u64 {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "a map must lie within its file"));
         }
+        if matches!(self.access, Access::ReadOnly) && self.lacks_room_to_read_holes() {
+            return self.copy_to_memory(len);
+        }
         let mut options = memmap2::MmapOptions::new();
         options.len(len);
         let map = match self.access {
@@ -240,6 +248,10 @@ impl File for DiskFile {
             Access::ReadOnly => options.map_raw_read_only(&self.file)?,
         };
         Ok(Region::Mapped(Arc::new(map)))
+    }
+
+    fn mapped_write_unit(&self) -> Option<u64> {
+        file_system(&self.file).mapped_write_unit()
     }
 }
 
@@ -256,6 +268,64 @@ impl DiskFile {
             let read = self.read_at(block, at)?;
             if super::is_zeros(&block[..read]) { self.write_at(&block[..read], at) } else { Ok(()) }
         })
+    }
+
+    /// Overwrites the blocks of a range that hold anything but zeros. Holes read as zeros, so they stay holes.
+    fn zero_by_writing(&self, range: Range<u64>) -> io::Result<()> {
+        self.for_each_data_block(range, |at, block| self.write_at(&[0; BLOCK_BYTES][..block.len()], at))
+    }
+
+    /// Returns whether this is a file on a tmpfs with more holes than the tmpfs has free space. A tmpfs allocates a
+    /// page when a hole is merely read through a map, and raises SIGBUS if it has none.
+    #[cfg(target_os = "linux")]
+    fn lacks_room_to_read_holes(&self) -> bool {
+        use std::os::unix::fs::MetadataExt;
+        if file_system(&self.file) != FileSystem::Tmpfs {
+            return false;
+        }
+        let (Ok(file), Ok(space)) = (self.file.metadata(), rustix::fs::fstatvfs(&self.file)) else { return false };
+        let holes = file.len().saturating_sub(file.blocks() * 512);
+        // A tmpfs without a size limit reports no blocks at all.
+        space.f_blocks > 0 && holes > space.f_bavail.saturating_mul(space.f_frsize)
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn lacks_room_to_read_holes(&self) -> bool {
+        false
+    }
+
+    /// Returns a copy of the first `len` bytes in place of a map. Holes take no memory.
+    fn copy_to_memory(&self, len: usize) -> io::Result<Region> {
+        let words: Box<[AtomicU64]> =
+            bytemuck::allocation::try_zeroed_slice_box(len.div_ceil(8)).map_err(|()| io::ErrorKind::OutOfMemory)?;
+        self.for_each_data_block(0..len as u64, |at, block| {
+            for (word, bytes) in words[at as usize / 8..].iter().zip(block.chunks(8)) {
+                let mut value = [0; 8];
+                value[..bytes.len()].copy_from_slice(bytes);
+                // Relaxed: the words are not shared yet.
+                word.store(u64::from_ne_bytes(value), Ordering::Relaxed);
+            }
+            Ok(())
+        })?;
+        Ok(Region::Memory(Arc::new(words), len))
+    }
+
+    /// Calls `f` with the position and content of every block of the range that holds anything but zeros.
+    fn for_each_data_block(
+        &self,
+        range: Range<u64>,
+        mut f: impl FnMut(u64, &[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        const STEP: u64 = 256 << 10;
+        let mut at = range.start;
+        while let Some(data) = self.next_data(at)?.filter(|data| *data < range.end) {
+            at = data.saturating_add(STEP).min(range.end);
+            self.for_each_block(data..at, |at, block| {
+                let read = self.read_at(block, at)?;
+                if super::is_zeros(&block[..read]) { Ok(()) } else { f(at, &block[..read]) }
+            })?;
+        }
+        Ok(())
     }
 
     /// Calls `f` with the position of every block of the range and a buffer of the length that the range has there.
@@ -285,16 +355,62 @@ fn has_allocated(_: &std::fs::File, _: &Range<u64>) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Zeroes a range within the file and keeps its blocks; false if this system or file system cannot.
+/// Frees the blocks of a range, which then reads as zeros. Returns false if the file system cannot, or has no room for
+/// the metadata. `FALLOC_FL_ZERO_RANGE` is no alternative: it allocates every hole in the range.
 #[cfg(target_os = "linux")]
-fn has_zeroed(file: &std::fs::File, range: &Range<u64>) -> io::Result<bool> {
+fn punch_hole(file: &std::fs::File, range: &Range<u64>) -> io::Result<bool> {
     use rustix::fs::FallocateFlags;
-    fallocate(file, FallocateFlags::ZERO_RANGE | FallocateFlags::KEEP_SIZE, range)
+    match fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, range) {
+        Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => Ok(false),
+        punched => punched,
+    }
 }
 
 #[cfg(not(target_os = "linux"))]
-fn has_zeroed(_: &std::fs::File, _: &Range<u64>) -> io::Result<bool> {
+fn punch_hole(_: &std::fs::File, _: &Range<u64>) -> io::Result<bool> {
     Ok(false)
+}
+
+/// What a file system does with a store into allocated space.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only Linux is asked"))]
+enum FileSystem {
+    /// ext2, ext3 and ext4 overwrite in place.
+    Ext,
+    /// Allocated pages are the storage.
+    Tmpfs,
+    /// A store may need a new block. btrfs, ZFS, bcachefs and F2FS never overwrite in place. XFS does not once a block
+    /// is shared, which a plain `cp` of the directory can cause at any time. overlayfs, FUSE and network file systems
+    /// hide what lies below them.
+    Other,
+}
+
+impl FileSystem {
+    fn mapped_write_unit(self) -> Option<u64> {
+        // Since Linux 6.16 ext4 caches files in large folios, and the first store into a folio needs blocks for all of
+        // it. A folio is at most a huge page, and at most 2,048 blocks.
+        const LARGEST_FOLIO: u64 = if cfg!(target_arch = "x86_64") { 2 << 20 } else { 8 << 20 };
+        match self {
+            Self::Ext => Some(LARGEST_FOLIO),
+            Self::Tmpfs => Some(1),
+            Self::Other => None,
+        }
+    }
+}
+
+#[cfg(target_os = "linux")]
+fn file_system(file: &std::fs::File) -> FileSystem {
+    // The magic numbers of statfs(2).
+    match rustix::io::retry_on_intr(|| rustix::fs::fstatfs(file)).map(|stat| stat.f_type) {
+        Ok(0xEF53) => FileSystem::Ext,
+        Ok(0x0102_1994) => FileSystem::Tmpfs,
+        _ => FileSystem::Other,
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn file_system(_: &std::fs::File) -> FileSystem {
+    FileSystem::Other
 }
 
 #[cfg(target_os = "linux")]
@@ -347,7 +463,10 @@ fn free_space(_: &Path) -> io::Result<u64> {
 /// open, never wrong.
 fn boot_id() -> u128 {
     static OF_THIS_PROCESS: OnceLock<u128> = OnceLock::new();
-    kernel_boot_id().unwrap_or_else(|| {
+    // Kept once it is read: reading it needs a file descriptor, and the process may have none left later.
+    static OF_THE_KERNEL: OnceLock<u128> = OnceLock::new();
+    let kernel = OF_THE_KERNEL.get().copied().or_else(|| kernel_boot_id().map(|id| *OF_THE_KERNEL.get_or_init(|| id)));
+    kernel.unwrap_or_else(|| {
         *OF_THIS_PROCESS.get_or_init(|| u128::from(unguessable()) << 64 | u128::from(unguessable()) | 1)
     })
 }
@@ -397,6 +516,63 @@ mod tests {
     fn the_disk_does_what_every_file_system_must() {
         let dir = scratch();
         conformance::check(&Disk, dir.path());
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn the_kernel_allocates_blocks_as_the_simulator_does() {
+        for dir in [Some(scratch()), tempfile::tempdir_in("/dev/shm").ok()].into_iter().flatten() {
+            conformance::check_allocation(&Disk, dir.path());
+        }
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn zeroing_without_hole_punching_leaves_holes_alone() {
+        let dir = scratch();
+        let path = dir.path().join("file");
+        let file = create(&path);
+        file.set_len(8 << 20).expect("set_len");
+        file.write_at(b"kept, not kept", 100).expect("write");
+        file.write_at(b"far behind", 5 << 20).expect("write");
+        file.zero_by_writing(104..8 << 20).expect("zero");
+        file.sync_data().expect("sync");
+        let content = Disk.read(&path).expect("read");
+        assert!(&content[100..104] == b"kept" && crate::fs::is_zeros(&content[104..]));
+        assert!(Disk.allocated(&path).expect("stat") < 1 << 20);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn holes_that_a_tmpfs_has_no_room_for_are_not_read_through_a_map() {
+        let Ok(dir) = tempfile::tempdir_in("/dev/shm") else { return };
+        let path = dir.path().join("file");
+        let file = create(&path);
+        file.write_at(b"somedata+", 8192).expect("write");
+        let map = || Disk.open_read(&path).expect("open").map(8201).expect("map");
+        assert!(matches!(map(), Region::Mapped(_)));
+        file.set_len(1 << 50).expect("more holes than any tmpfs has room for");
+        let Region::Memory(words, 8201) = map() else { panic!("the holes are mapped") };
+        // Relaxed: one thread.
+        let word = |index: usize| words[index].load(Ordering::Relaxed).to_ne_bytes();
+        assert_eq!([word(0), word(1024), word(1025)], [[0; 8], *b"somedata", *b"+\0\0\0\0\0\0\0"]);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn the_kernel_limits_descriptors_as_the_simulator_does() {
+        use rustix::process::{Resource, Rlimit, setrlimit};
+        // The limit applies to the whole process, so the test runs again in a process of its own.
+        const DIR: &str = "HEADWATER_TEST_LIMITED_DIR";
+        if let Some(dir) = std::env::var_os(DIR) {
+            setrlimit(Resource::Nofile, Rlimit { current: Some(32), maximum: Some(32) }).expect("a lower limit");
+            return conformance::check_descriptor_limit(&Disk, dir.as_ref());
+        }
+        let dir = scratch();
+        let mut child = std::process::Command::new(std::env::current_exe().expect("this test program"));
+        let output = child.arg("the_kernel_limits_descriptors").env(DIR, dir.path()).output().expect("it starts");
+        let report = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && report.contains("1 passed"), "{report}");
     }
 
     #[test]

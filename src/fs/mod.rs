@@ -94,7 +94,10 @@ pub trait File: Send + Sync + fmt::Debug {
     /// room, with nothing changed that a reader could see. Nobody may write into the range meanwhile: where the
     /// system has no call for it, zeros are written over what reads as zeros.
     fn allocate(&self, range: Range<u64>) -> io::Result<()>;
-    /// Makes the range read as zeros without giving its blocks back. The end of the file stays where it is.
+    /// Makes the range read as zeros. It never allocates a block for a hole, and it may free blocks, so
+    /// [`allocate`](Self::allocate) the range again before storing into it. The end of the file stays where it is.
+    ///
+    /// It needs no free space, except on a copy-on-write file system for a partly covered block that holds data.
     fn zero(&self, range: Range<u64>) -> io::Result<()>;
     /// Makes all bytes written so far durable, with what is needed to find them again; those stored through a map
     /// too where [`Fs::has_unified_cache`].
@@ -114,6 +117,15 @@ pub trait File: Send + Sync + fmt::Debug {
     /// file only where [`Fs::has_unified_cache`]; loads see every write everywhere. The memory is aligned to
     /// eight bytes at least.
     fn map(&self, len: usize) -> io::Result<Region>;
+    /// Returns the size of the aligned unit, a power of two, that must be [allocated](Self::allocate) completely (or
+    /// to the end of the file) before any byte in it is stored through a map. A store that finds no space is not an
+    /// error but a SIGBUS.
+    ///
+    /// `None`, the default, means that allocation guarantees nothing, as on copy-on-write file systems. Such a file is
+    /// only changed with [`write_at`](Self::write_at), and any write or sync of it may fail with `StorageFull`.
+    fn mapped_write_unit(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// Shared memory that is the content of a file. Only `storage::mmap` touches what it points to.

@@ -12,12 +12,15 @@
 //!   them. A failed sync of a directory makes its first few changes durable; the others stay pending.
 //! - *Full disks* and failing operations, on demand: [`set_capacity`](Simulated::set_capacity),
 //!   [`fail`](Simulated::fail).
+//! - *Allocation.* Sparse files and copy-on-write, on demand: [`with_allocation`](Simulated::with_allocation).
+//! - *Descriptor limits*, on demand: [`set_descriptor_limit`](Simulated::set_descriptor_limit).
 //!
 //! What is not: sectors torn in themselves, media that forget what was synced ([`corrupt`](Simulated::corrupt) does
 //! it by hand), unwritten ranges that show another file's old bytes, hard links, permissions.
 
 mod random;
 mod fault;
+mod blocks;
 mod inode;
 mod tree;
 mod crash;
@@ -31,10 +34,12 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+pub use blocks::Allocation;
 pub use crash::Unsynced;
 pub use fault::{Fault, FaultKind, OpKind, Operation, Times};
 
 use crate::fs::disk;
+use crate::fs::simulated::blocks::Blocks;
 use crate::fs::simulated::crash::{Item, survivors};
 use crate::fs::simulated::inode::{FileId, Inode, SECTOR_BYTES};
 use crate::fs::simulated::random::{GAMMA, Random, mix};
@@ -76,6 +81,10 @@ struct Machine {
     has_unified_cache: AtomicBool,
     /// Bytes that all files together may have.
     capacity: AtomicU64,
+    allocation: OnceLock<Allocation>,
+    /// The number of open files.
+    descriptors: AtomicU64,
+    descriptor_limit: AtomicU64,
     operations: AtomicU64,
     operations_by_kind: [AtomicU64; OpKind::ALL.len()],
     /// Whether a hook or a fault was ever set: spares the locks below where nobody looks.
@@ -116,6 +125,9 @@ impl Simulated {
             writes_back: AtomicBool::new(true),
             has_unified_cache: AtomicBool::new(true),
             capacity: AtomicU64::new(u64::MAX),
+            allocation: OnceLock::new(),
+            descriptors: AtomicU64::new(0),
+            descriptor_limit: AtomicU64::new(u64::MAX),
             operations: AtomicU64::new(0),
             operations_by_kind: Default::default(),
             is_watched: AtomicBool::new(false),
@@ -137,6 +149,30 @@ impl Simulated {
     #[must_use]
     pub fn without_write_back(self) -> Self {
         self.0.writes_back.store(false, RELAXED);
+        self
+    }
+
+    /// Chooses how files use the disk's capacity. The default is [`Allocation::Dense`].
+    ///
+    /// With the other kinds, a sync panics if it finds bytes that were stored through a map where no block is reserved.
+    /// On a real disk that is full, such a store kills the process with SIGBUS.
+    ///
+    /// ```
+    /// use headwater::fs::{Fs, Simulated, simulated::Allocation};
+    /// let fs = Simulated::new(7).with_allocation(Allocation::Sparse);
+    /// fs.set_capacity(4096);
+    /// let file = fs.create("/sparse".as_ref())?;
+    /// file.set_len(1 << 20)?;
+    /// file.write_at(b"takes the only block", 0)?;
+    /// assert!(file.write_at(b"needs another", 8192).is_err());
+    /// # Ok::<(), std::io::Error>(())
+    /// ```
+    ///
+    /// # Panics
+    /// If the allocation was chosen before, or the machine has been used.
+    #[must_use]
+    pub fn with_allocation(self, allocation: Allocation) -> Self {
+        assert!(self.0.allocation.set(allocation).is_ok(), "the allocation is chosen once, before the first file");
         self
     }
 
@@ -236,10 +272,21 @@ impl Simulated {
         self.0.faults.lock().clear();
     }
 
-    /// Limits what all files together may have. An operation that would make a file longer than there is room for
-    /// fails with `StorageFull`; lengths count, whether or not the bytes were ever written.
+    /// Limits the space that all files together may take. An operation that needs more fails with `StorageFull`. The
+    /// machine's [`Allocation`] says what takes space: by default lengths, whether or not the bytes were ever written.
     pub fn set_capacity(&self, bytes: u64) {
         self.0.capacity.store(bytes, RELAXED);
+    }
+
+    /// Limits the number of open files, like `RLIMIT_NOFILE`. At the limit, opening a file fails with `EMFILE`, and so
+    /// does listing, syncing or removing a directory. A map needs no descriptor. The limit survives a crash.
+    pub fn set_descriptor_limit(&self, limit: u64) {
+        self.0.descriptor_limit.store(limit, RELAXED);
+    }
+
+    /// Returns the number of open files.
+    pub fn open_descriptors(&self) -> u64 {
+        self.0.descriptors.load(RELAXED)
     }
 
     /// Changes a file on the medium, behind everybody's back. Maps see it, unless the length changes.
@@ -313,7 +360,12 @@ impl Simulated {
         fork.0.writes_back.store(self.0.writes_back.load(RELAXED), RELAXED);
         fork.0.has_unified_cache.store(self.0.has_unified_cache.load(RELAXED), RELAXED);
         fork.0.capacity.store(self.0.capacity.load(RELAXED), RELAXED);
-        fork
+        fork.0.descriptor_limit.store(self.0.descriptor_limit.load(RELAXED), RELAXED);
+        fork.with_allocation(self.allocation())
+    }
+
+    fn allocation(&self) -> Allocation {
+        *self.0.allocation.get_or_init(Allocation::default)
     }
 
     /// A generator that goes on where the last one began.
@@ -344,6 +396,9 @@ impl Simulated {
                 return Ok(Some(fault));
             }
         }
+        if self.0.descriptors.load(RELAXED) >= self.0.descriptor_limit.load(RELAXED) && kind.needs_descriptor() {
+            return Err(FaultKind::Emfile.error());
+        }
         if self.0.has_crash_model && kind.is_mutating() && self.0.writes_back.load(RELAXED) {
             self.write_back();
         }
@@ -373,18 +428,29 @@ impl Simulated {
         }
     }
 
-    /// Refuses what would make a file longer than there is room for.
-    fn check_room(&self, inode: &Inode, len: u64) -> io::Result<()> {
-        let capacity = self.0.capacity.load(RELAXED);
-        if capacity == u64::MAX {
-            return Ok(());
+    /// Returns the number of free bytes.
+    fn room(&self) -> u64 {
+        match self.0.capacity.load(RELAXED) {
+            u64::MAX => u64::MAX,
+            capacity => capacity.saturating_sub(self.0.tree.lock().used_bytes()),
         }
+    }
+
+    /// Refuses to make a file without holes longer than there is room for.
+    fn check_room(&self, inode: &Inode, len: u64) -> io::Result<()> {
         let growth = len.saturating_sub(inode.content.lock().len());
-        let used = self.0.tree.lock().used_bytes();
-        if growth > 0 && used.saturating_add(growth) > capacity { Err(FaultKind::Enospc.error()) } else { Ok(()) }
+        let is_full = growth > 0 && self.allocation() == Allocation::Dense && growth > self.room();
+        if is_full { Err(FaultKind::Enospc.error()) } else { Ok(()) }
+    }
+
+    fn create_file(&self, tree: &mut Tree, path: &Path) -> io::Result<Arc<Inode>> {
+        let inode = tree.create(path)?;
+        inode.content.lock().blocks = Blocks::new(self.allocation());
+        Ok(inode)
     }
 
     fn handle(&self, inode: Arc<Inode>, path: &Path, access: Access) -> Arc<dyn File> {
+        self.0.descriptors.fetch_add(1, RELAXED);
         Arc::new(SimulatedFile { fs: self.clone(), inode, path: path.into(), access })
     }
 }
@@ -399,7 +465,7 @@ impl fmt::Debug for Simulated {
 impl Fs for Simulated {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         self.begin(OpKind::Create, path)?;
-        let inode = self.0.tree.lock().create(path)?;
+        let inode = self.create_file(&mut self.0.tree.lock(), path)?;
         Ok(self.handle(inode, path, Access::ReadWrite))
     }
 
@@ -455,7 +521,7 @@ impl Fs for Simulated {
         self.begin(OpKind::Lock, path)?;
         let mut tree = self.0.tree.lock();
         let inode = match tree.file(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => tree.create(path)?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => self.create_file(&mut tree, path)?,
             found => found?,
         };
         // Acquire: pairs with the Release in the holder's drop.
@@ -467,9 +533,14 @@ impl Fs for Simulated {
 
     fn free_space(&self, _path: &Path) -> io::Result<u64> {
         self.check_power()?;
-        let capacity = self.0.capacity.load(RELAXED);
-        let used = self.0.tree.lock().used_bytes();
-        Ok(if capacity == u64::MAX { u64::MAX } else { capacity.saturating_sub(used) })
+        Ok(self.room())
+    }
+
+    fn allocated(&self, path: &Path) -> io::Result<u64> {
+        self.check_power()?;
+        let inode = self.0.tree.lock().file(path)?;
+        let bytes = inode.content.lock().used_bytes();
+        Ok(bytes)
     }
 
     fn boot_id(&self) -> io::Result<u128> {
@@ -513,6 +584,15 @@ impl SimulatedFile {
         self.fs.begin(kind, &self.path)
     }
 
+    /// Takes the blocks that a write needs. Returns the position up to which there was room.
+    fn reserve_write(&self, range: Range<u64>) -> u64 {
+        if self.fs.allocation() == Allocation::Dense {
+            return range.end;
+        }
+        let (room, end) = (self.fs.room(), range.end);
+        self.inode.content.lock().blocks.as_mut().map_or(end, |blocks| blocks.reserve_write(range, room))
+    }
+
     fn check_access(&self, kind: OpKind) -> io::Result<()> {
         if self.access == Access::ReadOnly && kind.is_mutating() && kind != OpKind::SyncData {
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, "the file was opened for reading"));
@@ -546,13 +626,22 @@ impl File for SimulatedFile {
             Some(FaultKind::ShortWrite) => &bytes[..self.fs.draw().below(bytes.len() as u64 + 1) as usize],
             Some(fault) => return Err(fault.error()),
         };
-        self.fs.check_room(&self.inode, at.saturating_add(written.len() as u64))?;
-        self.inode.content.lock().write_at(written, at)?;
+        let end = at.saturating_add(written.len() as u64);
+        self.fs.check_room(&self.inode, end)?;
+        let reached = self.reserve_write(at..end);
+        self.inode.content.lock().write_at(&written[..written.len() - (end - reached) as usize], at)?;
+        let fault = fault.or((reached < end).then_some(FaultKind::Enospc));
         fault.map_or(Ok(()), |fault| Err(fault.error()))
     }
 
     fn allocate(&self, range: Range<u64>) -> io::Result<()> {
         self.begin(OpKind::Allocate)?;
+        if self.fs.allocation() != Allocation::Dense {
+            let room = self.fs.room();
+            if self.inode.content.lock().blocks.as_mut().is_some_and(|blocks| !blocks.allocate(range.clone(), room)) {
+                return Err(FaultKind::Enospc.error());
+            }
+        }
         if range.is_empty() || range.end <= self.inode.content.lock().len() {
             return Ok(());
         }
@@ -562,6 +651,12 @@ impl File for SimulatedFile {
 
     fn zero(&self, range: Range<u64>) -> io::Result<()> {
         self.begin(OpKind::Zero)?;
+        if self.fs.allocation() == Allocation::CopyOnWrite {
+            let edges = self.inode.content.lock().edges_with_data(range.clone());
+            if edges.into_iter().any(|edge| self.reserve_write(edge.clone()) < edge.end) {
+                return Err(FaultKind::Enospc.error());
+            }
+        }
         self.inode.content.lock().zero(range);
         Ok(())
     }
@@ -571,6 +666,9 @@ impl File for SimulatedFile {
         let _syncing = self.fs.0.syncing.lock();
         self.fs.check_power()?;
         let mut content = self.inode.content.lock();
+        if let Some(position) = content.unreserved_store() {
+            panic!("byte {position} of {} was stored through a map without a reserved block", self.path.display());
+        }
         match fault {
             _ if !self.fs.0.has_crash_model => {}
             None => content.sync(),
@@ -581,10 +679,12 @@ impl File for SimulatedFile {
 
     fn write_again(&self, range: Range<u64>) -> io::Result<()> {
         self.begin(OpKind::WriteAt)?;
+        let end = range.end.min(self.inode.content.lock().len());
+        let reached = self.reserve_write(range.start..end);
         if self.fs.0.has_crash_model {
-            self.inode.content.lock().write_again(range);
+            self.inode.content.lock().write_again(range.start..reached);
         }
-        Ok(())
+        if reached < end { Err(FaultKind::Enospc.error()) } else { Ok(()) }
     }
 
     fn forget_cache(&self) -> io::Result<()> {
@@ -599,10 +699,15 @@ impl File for SimulatedFile {
         self.begin(OpKind::Map)?;
         self.inode.content.lock().map(len)
     }
+
+    fn mapped_write_unit(&self) -> Option<u64> {
+        (self.fs.allocation() != Allocation::CopyOnWrite).then_some(1)
+    }
 }
 
 impl Drop for SimulatedFile {
     fn drop(&mut self) {
+        self.fs.0.descriptors.fetch_sub(1, RELAXED);
         if self.access == Access::Lock {
             // Release: pairs with the Acquire of the next holder.
             self.inode.is_locked.store(false, Ordering::Release);

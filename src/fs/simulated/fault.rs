@@ -74,6 +74,12 @@ impl OpKind {
     pub fn is_mutating(self) -> bool {
         !matches!(self, Self::Open | Self::OpenRead | Self::List | Self::ReadAt | Self::Map)
     }
+
+    /// Returns whether the operation opens a file or a directory.
+    pub(super) fn needs_descriptor(self) -> bool {
+        matches!(self, Self::Create | Self::Lock | Self::Open | Self::OpenRead)
+            || matches!(self, Self::List | Self::SyncDir | Self::RemoveDir)
+    }
 }
 
 /// A mutating operation that is about to happen.

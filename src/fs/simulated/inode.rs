@@ -13,6 +13,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use crate::fs::simulated::blocks::{BLOCK_BYTES, Blocks};
 use crate::fs::simulated::random::Random;
 use crate::fs::{Region, is_zeros};
 use crate::sync::Mutex;
@@ -46,6 +47,8 @@ pub(super) struct Content {
     live: Option<Words>,
     clean: Image,
     durable: Image,
+    /// `None` if the file has no holes.
+    pub(super) blocks: Option<Blocks>,
 }
 
 type Words = Arc<Box<[AtomicU64]>>;
@@ -53,6 +56,35 @@ type Words = Arc<Box<[AtomicU64]>>;
 impl Content {
     pub(super) fn len(&self) -> u64 {
         self.len
+    }
+
+    /// Returns the space that the file takes on the disk.
+    pub(super) fn used_bytes(&self) -> u64 {
+        self.blocks.as_ref().map_or(self.len, Blocks::used_bytes)
+    }
+
+    /// Returns the parts of a range that lie in partly covered blocks and hold anything but zeros.
+    pub(super) fn edges_with_data(&self, range: Range<u64>) -> Vec<Range<u64>> {
+        let (start, end) = (range.start.min(self.len), range.end.min(self.len));
+        let head_end = start.next_multiple_of(BLOCK_BYTES).min(end);
+        let edges = [start..head_end, (end / BLOCK_BYTES * BLOCK_BYTES).max(head_end)..end];
+        let has_data = |edge: &Range<u64>| {
+            let mut bytes = vec![0; edge.end.saturating_sub(edge.start) as usize];
+            self.read_at(&mut bytes, edge.start);
+            !is_zeros(&bytes)
+        };
+        edges.into_iter().filter(has_data).collect()
+    }
+
+    /// Returns the position of data that was stored through a map where no block is reserved.
+    pub(super) fn unreserved_store(&self) -> Option<u64> {
+        let blocks = self.blocks.as_ref()?;
+        let positions = self.dirty_sectors().into_iter().map(|sector| u64::from(sector) * SECTOR_BYTES);
+        positions.filter(|at| !blocks.is_writable(*at)).find(|at| {
+            let mut sector = [0; SECTOR_BYTES as usize];
+            self.read_at(&mut sector, *at);
+            !is_zeros(&sector)
+        })
     }
 
     /// Sets the live length, as `File::set_len` says.
@@ -73,6 +105,9 @@ impl Content {
         // The last word that is kept may reach over the end that now moves: behind it there are zeros.
         fill_with_zeros(&grown, kept..kept.next_multiple_of(WORD_BYTES).min(words as u64 * WORD_BYTES));
         self.live = Some(Arc::new(grown));
+        if let Some(blocks) = &mut self.blocks {
+            blocks.free(len..u64::MAX);
+        }
         self.len = len;
         Ok(())
     }
@@ -101,6 +136,9 @@ impl Content {
 
     pub(super) fn zero(&mut self, range: Range<u64>) {
         let range = range.start..range.end.min(self.len);
+        if let Some(blocks) = &mut self.blocks {
+            blocks.free(range.clone());
+        }
         if !range.is_empty() {
             fill_with_zeros(self.live(), range);
         }
@@ -130,10 +168,12 @@ impl Content {
         }
         self.clean = Image::of(bytes);
         self.durable = self.clean.clone();
+        self.blocks = self.blocks.as_ref().map(|blocks| blocks.after_crash(self.len, self.durable.pages_with_data()));
     }
 
     /// A sync that succeeds.
     pub(super) fn sync(&mut self) {
+        self.blocks.iter_mut().for_each(Blocks::sync);
         let dirty = self.dirty_sectors();
         if self.clean.shares_pages_with(&self.durable) {
             // Let go of, so that a page changes in place and not in a copy.
@@ -235,7 +275,8 @@ impl Content {
         let mut image = self.durable.clone();
         image.put(self.live.as_ref(), kept_sectors);
         image.cut(if keeps_length { self.len } else { self.durable.len });
-        Self { len: image.len, live: None, clean: image.clone(), durable: image }
+        let blocks = self.blocks.as_ref().map(|blocks| blocks.after_crash(image.len, image.pages_with_data()));
+        Self { len: image.len, live: None, clean: image.clone(), durable: image, blocks }
     }
 
     /// The same file in another machine, all three versions of it.
@@ -243,7 +284,13 @@ impl Content {
         let live = self.live.as_ref().map(|words| {
             Arc::new(words.iter().map(|word| AtomicU64::new(word.load(RELAXED))).collect::<Box<[AtomicU64]>>())
         });
-        Self { len: self.len, live, clean: self.clean.clone(), durable: self.durable.clone() }
+        Self {
+            len: self.len,
+            live,
+            clean: self.clean.clone(),
+            durable: self.durable.clone(),
+            blocks: self.blocks.clone(),
+        }
     }
 
     /// The live bytes, to be written or mapped.
@@ -299,6 +346,12 @@ impl Image {
 
     fn page(&self, index: usize) -> Option<&Page> {
         self.pages.get(index)?.as_deref()
+    }
+
+    /// Returns the numbers of the pages that hold anything but zeros. A page is as large as a block.
+    fn pages_with_data(&self) -> impl Iterator<Item = u64> {
+        let has_data = |page: &Option<Arc<Page>>| page.as_deref().is_some_and(|page| *page != NO_PAGE);
+        (0..).zip(self.pages.iter()).filter(move |(_, page)| has_data(page)).map(|(number, _)| number)
     }
 
     fn shares_pages_with(&self, other: &Self) -> bool {

@@ -370,6 +370,63 @@ fn a_full_disk_refuses_what_makes_files_longer_and_nothing_else() {
 }
 
 #[test]
+fn sparse_machines_conform_and_allocate_as_the_kernel_does() {
+    for allocation in [Allocation::Sparse, Allocation::CopyOnWrite] {
+        conformance::check(&quiet().with_allocation(allocation), Path::new(ROOT));
+        conformance::check_allocation(&quiet().with_allocation(allocation), Path::new(ROOT));
+    }
+}
+
+#[test]
+#[cfg(unix)]
+fn descriptors_are_limited_as_the_kernel_limits_them() {
+    let fs = quiet();
+    fs.set_descriptor_limit(8);
+    conformance::check_descriptor_limit(&fs, Path::new(ROOT));
+    assert_eq!(fs.open_descriptors(), 0);
+}
+
+#[test]
+fn a_full_sparse_disk_overwrites_and_zeroes_but_stops_a_write_at_a_hole() {
+    let fs = quiet().with_allocation(Allocation::Sparse);
+    let file = with_durable_file(&fs, 4096);
+    fs.set_capacity(4096);
+    file.set_len(1 << 16).expect("a length takes no space");
+    assert_eq!(file.allocate(0..4097).expect_err("full").kind(), io::ErrorKind::StorageFull);
+    assert_eq!(file.write_at(&[2; 4], 4094).expect_err("full").kind(), io::ErrorKind::StorageFull);
+    assert_eq!(read(&fs)[4093..4098], [1, 2, 2, 0, 0]);
+    file.zero(1..1 << 16).expect("zeroing takes no space");
+    assert_eq!(fs.crash(0).free_space(Path::new(ROOT)).expect("free_space"), 0);
+}
+
+#[test]
+fn a_full_copy_on_write_disk_refuses_to_overwrite_what_was_synced() {
+    let fs = quiet().with_allocation(Allocation::CopyOnWrite);
+    let file = with_durable_file(&fs, 8192);
+    file.write_at(&[2], 0).expect("there is room for a copy");
+    fs.set_capacity(0);
+    file.write_at(&[3], 1).expect("the copy is not synced yet");
+    file.sync_data().expect("its space was reserved");
+    for refused in [file.write_at(&[4], 0), file.write_again(0..1), file.zero(1..8192)] {
+        assert_eq!(refused.expect_err("full").kind(), io::ErrorKind::StorageFull);
+    }
+    file.zero(4096..8192).expect("whole blocks are freed");
+    assert_eq!(read(&fs)[..3], [2, 3, 1]);
+}
+
+#[test]
+fn a_store_that_could_be_a_sigbus_panics_at_the_next_sync() {
+    use Allocation::{CopyOnWrite, Sparse};
+    for (allocation, position, is_safe) in [(Sparse, 0, true), (Sparse, 4096, false), (CopyOnWrite, 0, false)] {
+        let file = with_durable_file(&quiet().with_allocation(allocation), 4096);
+        file.set_len(8192).expect("set_len");
+        store(&file.map(8192).expect("map"), position, [9; 8]);
+        let synced = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| file.sync_data()));
+        assert_eq!(synced.is_ok(), is_safe, "{allocation:?} at {position}");
+    }
+}
+
+#[test]
 fn corruption_shows_through_maps_and_outlives_a_crash() {
     let fs = quiet();
     let region = with_durable_file(&fs, 1024).map(1024).expect("map");

@@ -199,9 +199,9 @@ impl Tree {
         }
     }
 
-    /// The lengths of all files that have a name, added up.
+    /// The space that all files with a name take.
     pub(super) fn used_bytes(&self) -> u64 {
-        self.live_files().iter().map(|(_, inode)| inode.content.lock().len()).sum()
+        self.live_files().iter().map(|(_, inode)| inode.content.lock().used_bytes()).sum()
     }
 
     /// Every file that has a name, or may have one after a crash, in the order of their numbers.
