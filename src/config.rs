@@ -40,6 +40,21 @@ pub struct TopicConfig {
     /// Records younger than this are not compacted. Default: 0.
     #[doc(alias = "min.compaction.lag.ms")]
     pub min_compaction_lag: Duration,
+    /// The longest time that a record of a compacted topic waits for compaction. After this time the active segment is
+    /// rolled and the partition is compacted, whatever its dirty ratio. At least 1 ms and at least
+    /// [`min_compaction_lag`](Self::min_compaction_lag). Default: no limit.
+    #[doc(alias = "max.compaction.lag.ms")]
+    pub max_compaction_lag: Option<Duration>,
+    /// How far a record's timestamp may be behind the broker's clock. An older record is rejected. The timestamp -1
+    /// means "none" and is always accepted. Default: no limit.
+    #[doc(alias = "message.timestamp.before.max.ms")]
+    pub timestamp_before_max: Option<Duration>,
+    /// How far a record's timestamp may be ahead of the broker's clock. A later record is rejected. Default: no limit.
+    #[doc(alias = "message.timestamp.after.max.ms")]
+    pub timestamp_after_max: Option<Duration>,
+    /// Kafka's older setting for both timestamp limits. It applies to each of the two that is not set. Default: no limit.
+    #[doc(alias = "message.timestamp.difference.max.ms")]
+    pub timestamp_difference_max: Option<Duration>,
     /// How long a tombstone outlives its first compaction, so that a reader that comes by more often than that sees
     /// every deletion. Default: 24 hours.
     #[doc(alias = "delete.retention.ms")]
@@ -159,6 +174,10 @@ impl Default for TopicConfig {
             segment_age: Duration::from_secs(7 * 86_400),
             min_dirty_percent: 50,
             min_compaction_lag: Duration::ZERO,
+            max_compaction_lag: None,
+            timestamp_before_max: None,
+            timestamp_after_max: None,
+            timestamp_difference_max: None,
             delete_retention: Duration::from_secs(86_400),
             disk_priority: 0,
             atomic_batches: false,
@@ -313,6 +332,11 @@ impl TopicConfig {
             let percent = f64::from(self.min_dirty_percent) / 100.0;
             return refuse("min.cleanable.dirty.ratio", percent.to_string(), "0 to 1 is allowed".into());
         }
+        let least_lag = millis(self.min_compaction_lag).max(1);
+        if let Some(lag) = self.max_compaction_lag.map(millis).filter(|lag| *lag < least_lag) {
+            let limit = format!("it must be at least {least_lag}: positive, and no less than min.compaction.lag.ms");
+            return refuse("max.compaction.lag.ms", lag.to_string(), limit);
+        }
         Ok(())
     }
 
@@ -379,7 +403,7 @@ struct Setting {
     show: fn(&TopicConfig) -> Option<String>,
 }
 
-const SETTINGS: [Setting; 16] = [
+const SETTINGS: [Setting; 20] = [
     Setting {
         name: "partitions",
         expects: "a whole number",
@@ -495,6 +519,31 @@ const SETTINGS: [Setting; 16] = [
         parse: |config, text| text.parse().ok().map(|is| config.atomic_batches = is),
         // Left out where it is off: a release that does not know it can then read the list of topics (F-3).
         show: |config| config.atomic_batches.then(|| true.to_string()),
+    },
+    // These are also left out unless they are set, because older nodes of a cluster reject names that they do not know.
+    Setting {
+        name: "max.compaction.lag.ms",
+        expects: "a whole number of milliseconds, or `never`",
+        parse: |config, text| optional(text).map(|n| config.max_compaction_lag = n.map(Duration::from_millis)),
+        show: |config| config.max_compaction_lag.map(|limit| millis(limit).to_string()),
+    },
+    Setting {
+        name: "message.timestamp.before.max.ms",
+        expects: "a whole number of milliseconds, or `never`",
+        parse: |config, text| optional(text).map(|n| config.timestamp_before_max = n.map(Duration::from_millis)),
+        show: |config| config.timestamp_before_max.map(|limit| millis(limit).to_string()),
+    },
+    Setting {
+        name: "message.timestamp.after.max.ms",
+        expects: "a whole number of milliseconds, or `never`",
+        parse: |config, text| optional(text).map(|n| config.timestamp_after_max = n.map(Duration::from_millis)),
+        show: |config| config.timestamp_after_max.map(|limit| millis(limit).to_string()),
+    },
+    Setting {
+        name: "message.timestamp.difference.max.ms",
+        expects: "a whole number of milliseconds, or `never`",
+        parse: |config, text| optional(text).map(|n| config.timestamp_difference_max = n.map(Duration::from_millis)),
+        show: |config| config.timestamp_difference_max.map(|limit| millis(limit).to_string()),
     },
 ];
 
@@ -639,13 +688,22 @@ mod tests {
     #[test]
     fn a_value_outside_a_limit_is_refused_with_setting_value_and_limit() {
         type Change = fn(&mut TopicConfig);
-        let cases: [(Change, &str, &str); 6] = [
+        let cases: [(Change, &str, &str); 8] = [
             (|c| c.partitions = 0, "partitions = 0", "1 to 10000"),
             (|c| c.partitions = 10_001, "partitions = 10001", "1 to 10000"),
             (|c| c.segment_bytes = 1000, "segment.bytes = 1000", "65536 to 1073741824"),
             (|c| c.segment_bytes = (1 << 20) + 1, "segment.bytes = 1048577", "steps of 4096"),
             (|c| c.segment_bytes = 64 << 10, "max.message.bytes = 1048576", "1024 to 16320"),
             (|c| c.flush_messages = Some(0), "flush.messages = 0", "at least 1"),
+            (|c| c.max_compaction_lag = Some(Duration::ZERO), "max.compaction.lag.ms = 0", "at least 1"),
+            (
+                |c| {
+                    (c.min_compaction_lag, c.max_compaction_lag) =
+                        (Duration::from_secs(2), Some(Duration::from_secs(1)))
+                },
+                "max.compaction.lag.ms = 1000",
+                "at least 2000",
+            ),
         ];
         for (change, what, limit) in cases {
             let mut config = TopicConfig::default();
@@ -666,6 +724,10 @@ mod tests {
             segment_age: Duration::from_millis(1),
             min_dirty_percent: 29,
             min_compaction_lag: Duration::from_secs(3),
+            max_compaction_lag: Some(Duration::from_secs(5)),
+            timestamp_before_max: Some(Duration::from_secs(6)),
+            timestamp_after_max: Some(Duration::ZERO),
+            timestamp_difference_max: Some(Duration::from_secs(7)),
             delete_retention: Duration::from_secs(4),
             disk_priority: 5,
             atomic_batches: true,

@@ -100,6 +100,27 @@ impl TopicBuilder {
         self
     }
 
+    /// Limits how long a record of a compacted topic waits for compaction: see [`TopicConfig::max_compaction_lag`].
+    #[doc(alias = "max.compaction.lag.ms")]
+    pub fn max_compaction_lag(mut self, lag: Duration) -> Self {
+        self.config.max_compaction_lag = Some(lag);
+        self
+    }
+
+    /// Rejects records whose timestamp is more than `limit` behind the broker's clock. Default: no limit.
+    #[doc(alias = "message.timestamp.before.max.ms")]
+    pub fn timestamp_before_max(mut self, limit: Duration) -> Self {
+        self.config.timestamp_before_max = Some(limit);
+        self
+    }
+
+    /// Rejects records whose timestamp is more than `limit` ahead of the broker's clock. Default: no limit.
+    #[doc(alias = "message.timestamp.after.max.ms")]
+    pub fn timestamp_after_max(mut self, limit: Duration) -> Self {
+        self.config.timestamp_after_max = Some(limit);
+        self
+    }
+
     /// Who gives way first when the [disk budget](crate::BrokerBuilder::disk_budget) is spent: the lower number.
     /// Default: 0.
     pub fn disk_priority(mut self, priority: u8) -> Self {

@@ -4,6 +4,7 @@
 //! setting's type is called, and settings that every client knows and that have nothing to decide here.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::auth::resource::{Operation, Resource};
@@ -105,7 +106,7 @@ const fn only(name: &'static str, kind: Kind, value: &'static str, why: &'static
 /// Kafka's "no limit" for some of its numbers; the others have -1.
 const LONG_MAX: &str = "9223372036854775807";
 
-const IDLE: [Idle; 25] = [
+const IDLE: [Idle; 21] = [
     idle("compression.type", Kind::Text, "producer", "Batches are kept as their producers have compressed them."),
     idle("compression.gzip.level", Kind::Int, "-1", "Batches are kept as their producers have compressed them."),
     idle("compression.lz4.level", Kind::Int, "9", "Batches are kept as their producers have compressed them."),
@@ -121,11 +122,7 @@ const IDLE: [Idle; 25] = [
     idle("file.delete.delay.ms", Kind::Long, "0", "What is let go of is removed at once."),
     idle("message.format.version", Kind::Text, "3.0-IV1", "There is one format."),
     idle("message.downconversion.enable", Kind::Boolean, "false", "There is one format."),
-    idle("message.timestamp.difference.max.ms", Kind::Long, LONG_MAX, "Timestamps are taken as they come."),
-    idle("message.timestamp.before.max.ms", Kind::Long, LONG_MAX, "Timestamps are taken as they come."),
-    idle("message.timestamp.after.max.ms", Kind::Long, LONG_MAX, "Timestamps are taken as they come."),
     only("message.timestamp.type", Kind::Text, "CreateTime", "Timestamps are taken as they come."),
-    idle("max.compaction.lag.ms", Kind::Long, LONG_MAX, "Compaction is due by what there is to win."),
     only("remote.storage.enable", Kind::Boolean, "false", "All records are on this machine."),
     idle("remote.copy.disable", Kind::Boolean, "false", "All records are on this machine."),
     idle("remote.log.delete.on.disable", Kind::Boolean, "false", "All records are on this machine."),
@@ -154,11 +151,21 @@ fn entries(config: &TopicConfig) -> impl Iterator<Item = (&'static str, String)>
     })
 }
 
-/// All settings with their defaults, in the same order: also the last, which is not listed where it is off.
+/// Limits that [`TopicConfig::entries`] lists only when they are set. Kafka describes "no limit" as [`LONG_MAX`].
+const OPTIONAL_LIMITS: [&str; 4] = [
+    "max.compaction.lag.ms",
+    "message.timestamp.before.max.ms",
+    "message.timestamp.after.max.ms",
+    "message.timestamp.difference.max.ms",
+];
+
+/// Returns all settings with their defaults, including those that are not listed while they are off.
 fn defaults() -> impl Iterator<Item = (&'static str, String)> {
-    entries(&TopicConfig::default()).chain([("atomic.batches", false.to_string())])
+    let limits = OPTIONAL_LIMITS.map(|name| (name, LONG_MAX.to_string()));
+    entries(&TopicConfig::default()).chain(limits).chain([(ATOMIC_BATCHES, false.to_string())])
 }
 
+const ATOMIC_BATCHES: &str = "atomic.batches";
 const PARTITIONS: &str = "partitions";
 
 /// A change of one setting.
@@ -318,14 +325,18 @@ fn topic_config(registry: &Registry, name: &str) -> Result<Arc<TopicConfig>, Ref
 }
 
 fn topic_entries(config: &TopicConfig) -> impl Iterator<Item = DescribeConfigsResourceResult<'static>> {
-    let settings = entries(config).zip(defaults()).map(|((name, value), (_, default))| {
-        let source = if value == default { DEFAULT } else { SET_FOR_THE_TOPIC };
-        let mut entry = entry(name, &value, source, kind(name));
-        if source != DEFAULT {
-            entry.synonyms.push(synonym(name, &default, DEFAULT));
-        }
-        entry
-    });
+    let mut values: BTreeMap<_, _> = entries(config).collect();
+    let is_atomic = config.atomic_batches;
+    let settings =
+        defaults().filter(move |(name, _)| is_atomic || *name != ATOMIC_BATCHES).map(move |(name, default)| {
+            let value = values.remove(name).unwrap_or_else(|| default.clone());
+            let source = if value == default { DEFAULT } else { SET_FOR_THE_TOPIC };
+            let mut entry = entry(name, &value, source, kind(name));
+            if source != DEFAULT {
+                entry.synonyms.push(synonym(name, &default, DEFAULT));
+            }
+            entry
+        });
     settings.chain(IDLE.iter().map(describe_idle))
 }
 
@@ -560,6 +571,21 @@ mod tests {
             let (name, value) = (entry.name.into_owned(), entry.value.expect("it has a value").into_owned());
             let after = changed(&before, [(name.as_str(), Change::Set(value))]).expect("it was described");
             assert_eq!(after, *before, "{name}");
+        }
+    }
+
+    #[test]
+    fn optional_limits_are_described_always_and_stored_only_while_set() {
+        let session = session();
+        let is_stored = |name| session.topic("a").unwrap().config().entries().iter().any(|entry| entry.0 == name);
+        for name in OPTIONAL_LIMITS {
+            assert_eq!((value(&session, name), is_stored(name)), (LONG_MAX.into(), false), "{name}");
+            for (operation, off) in [(DELETE, None), (SET, Some(LONG_MAX))] {
+                assert_eq!(one(&session, name, SET, Some("5000")), 0);
+                assert_eq!((value(&session, name), is_stored(name)), ("5000".into(), true), "{name}");
+                assert_eq!(one(&session, name, operation, off), 0);
+                assert_eq!((value(&session, name), is_stored(name)), (LONG_MAX.into(), false), "{name}");
+            }
         }
     }
 
