@@ -1,63 +1,39 @@
 //! The handle a program opens: a directory, or memory, and the topics in it.
 
+mod builder;
+
 use std::any::Any;
 use std::fmt;
-use std::io;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+pub use builder::BrokerBuilder;
+
 use crate::acls::{Acls, Rulebook};
-use crate::alert::Alerts;
 use crate::attachment::{Attached, Attachment, PortGauge};
 use crate::auth::caller::Caller;
-use crate::auth::guard::{Authorizer, Guard, GuardSpec, Strictness};
 use crate::auth::principal::Principal;
 use crate::auth::resource::{Operation, Resource};
-use crate::config::{COMPACTION_MEMORY_DEFAULT, OnDamage, TopicConfig};
 use crate::error::{Error, Result};
-use crate::fs::{Disk, Fs, Simulated};
 use crate::group::Groups;
-use crate::housekeeper::{Housekeeper, Housekept};
+use crate::housekeeper::Housekept;
 use crate::ledger::Ledger;
 #[cfg(feature = "network")]
 use crate::ledger::Shared;
-use crate::log::Workers;
-use crate::log::worker::Worker;
 use crate::memory;
-use crate::meta::{META, Meta};
-use crate::partition;
-use crate::producer_state::ids::ProducerIds;
-use crate::quota::Limiter;
 use crate::quotas::{Quotas, Tariff};
-use crate::registry::{Policy, Registry};
+use crate::registry::Registry;
 use crate::ring::Notify;
+use crate::sync::Ordering;
 use crate::sync::plain::Mutex;
-use crate::sync::{AtomicBool, Ordering};
-use crate::time::{Clock, Deadline};
-use crate::topic::{Home, is_members};
+use crate::time::Deadline;
 use crate::topic_builder::TopicBuilder;
 use crate::types::TopicName;
 
-/// The file that is locked for as long as a broker has the directory (F-2).
-const LOCK: &str = "LOCK";
-/// Free space that is left alone, in bytes: one segment.
-const MIN_FREE_DEFAULT: u64 = 64 << 20;
-/// Topics that a broker may have unless it is told otherwise.
-const TOPICS_MAX_DEFAULT: usize = 10_000;
-/// What clients' requests may take, in bytes; Kafka has no limit.
-#[cfg(feature = "network")]
-const REQUEST_MEMORY_DEFAULT: usize = 512 << 20;
-/// What the largest of those may have that are not counted.
-#[cfg(feature = "network")]
-const REQUEST_MEMORY_MIN: usize = 64 << 10;
-/// Kafka's is 5 minutes, for logs that nobody waits to see bounded.
-const HOUSEKEEPING_INTERVAL_DEFAULT: Duration = Duration::from_secs(30);
 /// How long to wait for a cluster to say which ACLs hold.
 const SURE_WAIT: Duration = Duration::from_secs(30);
-/// Kafka's `offsets.retention.minutes`.
-const OFFSETS_RETENTION_DEFAULT: Duration = Duration::from_secs(7 * 86_400);
 
 /// A port by its address, for as long as it is open.
 type OpenPort = (SocketAddr, Weak<dyn PortGauge>);
@@ -131,29 +107,9 @@ impl Broker {
         Self::builder().in_memory().open()
     }
 
-    /// A broker to be set up.
-    pub fn builder() -> BrokerBuilder {
-        BrokerBuilder {
-            data_dir: None,
-            fs: Arc::new(Disk),
-            clock: Clock::system(),
-            on_damage: OnDamage::default(),
-            min_free: MIN_FREE_DEFAULT,
-            disk_budget: None,
-            housekeeping_interval: HOUSEKEEPING_INTERVAL_DEFAULT,
-            offsets_retention: OFFSETS_RETENTION_DEFAULT,
-            compaction_memory: COMPACTION_MEMORY_DEFAULT,
-            #[cfg(feature = "network")]
-            request_memory: REQUEST_MEMORY_DEFAULT,
-            policy: Policy { topics_max: TOPICS_MAX_DEFAULT, on_demand: None },
-            guard: GuardSpec::default(),
-            is_node: false,
-        }
-    }
-
     /// The same broker in somebody's hands: a plugin's, a tenant's, whoever is not to have all that this program has.
     /// Each topic, producer, consumer, queue and group that is made from it, and all that they do later, is up to what
-    /// the [ACLs](crate::Acl) or the broker's [`Authorizer`] allow at that moment; what is not is [`Error::Denied`].
+    /// the [ACLs](crate::Acl) or the broker's [`Authorizer`](crate::Authorizer) allow at that moment; what is not is [`Error::Denied`].
     /// Where there are neither, everything is allowed.
     ///
     /// A handle can be handed on by itself, too: who is given a producer has that, and no way to the broker. Memory
@@ -518,368 +474,4 @@ impl fmt::Debug for Broker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Broker").field("data_dir", &self.data_dir()).finish_non_exhaustive()
     }
-}
-
-/// Sets up a [`Broker`].
-#[derive(Clone, Debug)]
-#[must_use = "a builder does nothing until `open`"]
-pub struct BrokerBuilder {
-    data_dir: Option<PathBuf>,
-    fs: Arc<dyn Fs>,
-    clock: Clock,
-    on_damage: OnDamage,
-    min_free: u64,
-    disk_budget: Option<u64>,
-    housekeeping_interval: Duration,
-    offsets_retention: Duration,
-    compaction_memory: usize,
-    #[cfg(feature = "network")]
-    request_memory: usize,
-    policy: Policy,
-    guard: GuardSpec,
-    /// It is to take part in a cluster.
-    is_node: bool,
-}
-
-impl BrokerBuilder {
-    /// The directory; it must be given.
-    #[doc(alias = "log.dirs")]
-    pub fn data_dir(mut self, path: impl AsRef<Path>) -> Self {
-        self.data_dir = Some(path.as_ref().to_path_buf());
-        self
-    }
-
-    /// No directory but memory, as with [`Broker::in_memory`]: for tests that set up something else too.
-    ///
-    /// ```
-    /// use headwater::{Broker, Timestamp, time::Clock};
-    /// # fn main() -> headwater::Result<()> {
-    /// let clock = Clock::manual(Timestamp(0));
-    /// let broker = Broker::builder().in_memory().clock(clock.clone()).open()?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn in_memory(self) -> Self {
-        self.fs(Simulated::memory()).data_dir("/memory").min_free_bytes(0)
-    }
-
-    /// Another file system than the disk: one that can be crashed, for tests.
-    pub fn fs(mut self, fs: impl Fs) -> Self {
-        self.fs = Arc::new(fs);
-        self
-    }
-
-    /// Another clock than the system's.
-    pub fn clock(mut self, clock: Clock) -> Self {
-        self.clock = clock;
-        self
-    }
-
-    /// What to do about stored bytes that are not what was written. Default: [`OnDamage::Refuse`].
-    pub fn on_damage(mut self, on_damage: OnDamage) -> Self {
-        self.on_damage = on_damage;
-        self
-    }
-
-    /// Bytes of the file system that are left free: an append that would need them is refused with
-    /// [`Error::StorageFull`]. Default: 64 MiB.
-    pub fn min_free_bytes(mut self, bytes: u64) -> Self {
-        self.min_free = bytes;
-        self
-    }
-
-    /// What the files of all topics together may take on the disk. Default: what the disk has.
-    ///
-    /// Once seven eighths of it are in use, housekeeping lets go of old segments, the oldest of those topics first that
-    /// have the lowest [`disk_priority`](TopicConfig::disk_priority): but only of topics that are open, that have some
-    /// [`Retention`](crate::Retention) and whose policy is not
-    /// [`CleanupPolicy::Compact`](crate::CleanupPolicy::Compact), and never the last segment of a partition. A topic
-    /// that keeps its records for ever keeps them. When nothing more may go and the budget is spent, appends are refused
-    /// with [`Error::StorageFull`], which names it. A producer that is faster than the disk can delete may meet that
-    /// too, and succeeds if it tries again.
-    ///
-    /// Blocks count, not lengths: also those of files that were prepared to become segments, about two a partition that
-    /// is written to. Opening and each round of housekeeping look at every file for that, some microseconds each.
-    ///
-    /// ```
-    /// use headwater::{Broker, Record, Retention, fs::Simulated};
-    /// # fn main() -> headwater::Result<()> {
-    /// let builder = Broker::builder().fs(Simulated::new(1)).data_dir("/data").min_free_bytes(0);
-    /// let broker = builder.disk_budget(1 << 20).open()?;
-    /// let small = || broker.topic("events").segment_bytes(64 << 10);
-    /// let events = small().retention(Retention::bytes(10 << 30)).create()?;
-    /// let mut producer = events.producer()?;
-    /// let value = [0; 10_000];
-    /// while producer.send(Record::new(&value)).is_ok() {} // no threads on this file system: nobody makes room
-    /// let refused = producer.send(Record::new(&value)).unwrap_err();
-    /// assert!(refused.error.is_full() && refused.to_string().contains("disk budget of 1048576 bytes"));
-    ///
-    /// assert!(broker.housekeep()?.segments_deleted > 0);
-    /// producer.send(Record::new(&value))?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn disk_budget(mut self, bytes: u64) -> Self {
-        self.disk_budget = Some(bytes);
-        self
-    }
-
-    /// How long what a group has committed is kept after its last commit, once nobody reads for it. At least sixteen
-    /// housekeeping intervals, so that no group in use is taken for one that is not; default: 7 days.
-    #[doc(alias = "offsets.retention.minutes")]
-    pub fn offsets_retention(mut self, retention: Duration) -> Self {
-        self.offsets_retention = retention;
-        self
-    }
-
-    /// How much memory a compaction may take for the keys that it looks at together, in bytes: 32 for each. With more
-    /// keys it takes several passes over the partition. It is taken while a compaction runs, by one at a time. 24 KiB
-    /// at least, whatever is given; default 128 MiB.
-    #[doc(alias = "log.cleaner.dedupe.buffer.size")]
-    pub fn compaction_memory(mut self, bytes: usize) -> Self {
-        self.compaction_memory = bytes;
-        self
-    }
-
-    /// How much memory requests of clients may take that have come or are coming, and answers that are on their way: of
-    /// all [ports](Broker::port) together, in bytes. Where there is no room, nothing more is read from the connection until
-    /// there is, for half a minute at most; what has up to 64 KiB always has it. An eighth is for short ones: no request may be
-    /// longer than the rest. 64 KiB at least, whatever is given; default: 512 MiB.
-    #[cfg(feature = "network")]
-    #[doc(alias = "queued.max.request.bytes")]
-    pub fn request_memory(mut self, bytes: usize) -> Self {
-        self.request_memory = bytes.max(REQUEST_MEMORY_MIN);
-        self
-    }
-
-    /// How often retention, compaction and the disk budget are seen to, while any topic that is open asks for one of
-    /// them. At least 1 ms; default 30 s.
-    #[doc(alias = "log.retention.check.interval.ms")]
-    pub fn housekeeping_interval(mut self, interval: Duration) -> Self {
-        self.housekeeping_interval = interval;
-        self
-    }
-
-    /// How many topics there may be; one more is refused with [`Error::TooManyTopics`]. The broker's own, and those in
-    /// memory, do not count. Default: 10,000.
-    pub fn max_topics(mut self, topics: usize) -> Self {
-        self.policy.topics_max = topics;
-        self
-    }
-
-    /// Has a topic made, with these settings, when a consumer asks by name for one that is not there. Default: it is
-    /// refused with [`Error::UnknownTopic`], since a name that was misspelt would make a topic, too.
-    ///
-    /// ```
-    /// use headwater::{Broker, Start, TopicConfig, fs::Simulated};
-    /// # fn main() -> headwater::Result<()> {
-    /// let builder = Broker::builder().fs(Simulated::memory()).data_dir("/data").min_free_bytes(0);
-    /// let broker = builder.create_topics_on_demand(TopicConfig::default()).max_topics(1).open()?;
-    /// broker.consumer("billing", Start::Earliest).topics(["orders"]).build()?;
-    /// assert_eq!(broker.topic("orders").open()?.config().partitions, 1);
-    ///
-    /// let second = broker.consumer("billing", Start::Earliest).topics(["ordres"]).build();
-    /// assert_eq!(second.unwrap_err().kind(), "too_many_topics");
-    /// # Ok(())
-    /// # }
-    /// ```
-    #[doc(alias = "auto.create.topics.enable")]
-    pub fn create_topics_on_demand(mut self, config: TopicConfig) -> Self {
-        self.policy.on_demand = Some(config);
-        self
-    }
-
-    /// Who may do everything, whatever the ACLs or the authorizer say: so nobody can lock everybody out. The program
-    /// itself always may. Default: nobody else.
-    #[doc(alias = "super.users")]
-    pub fn super_users(mut self, principals: impl IntoIterator<Item = Principal>) -> Self {
-        self.guard.super_users.extend(principals);
-        self
-    }
-
-    /// Denies what no [ACL](crate::Acl) allows from the start. Default: as soon as there has been an ACL; until then
-    /// everybody may do everything.
-    #[doc(alias = "allow.everyone.if.no.acl.found")]
-    pub fn deny_by_default(mut self) -> Self {
-        self.guard.strictness = Strictness::FromTheStart;
-        self
-    }
-
-    /// Asks this one who may do what, and no ACLs. Default: the ACLs.
-    #[doc(alias = "authorizer.class.name")]
-    pub fn authorizer(mut self, authorizer: impl Authorizer) -> Self {
-        self.guard.authorizer = Some(Arc::new(authorizer));
-        self
-    }
-
-    /// Lets the directory be that of a cluster's member: whoever opens it goes on as a node.
-    #[cfg(feature = "network")]
-    pub(crate) fn for_node(mut self) -> Self {
-        self.is_node = true;
-        self
-    }
-
-    /// Opens the broker.
-    ///
-    /// # Errors
-    /// As [`Broker::open`], and [`Error::InvalidConfig`] if no directory was given.
-    pub fn open(self) -> Result<Broker> {
-        let Self {
-            data_dir,
-            fs,
-            clock,
-            on_damage,
-            min_free,
-            disk_budget,
-            housekeeping_interval,
-            offsets_retention,
-            compaction_memory,
-            #[cfg(feature = "network")]
-            request_memory,
-            policy,
-            guard,
-            is_node,
-        } = self;
-        let dir = data_dir.filter(|dir| !dir.as_os_str().is_empty()).ok_or_else(|| Error::InvalidConfig {
-            setting: "log.dirs",
-            value: "nothing".into(),
-            limit: "a data directory must be given; Broker::in_memory needs none".into(),
-        })?;
-        if offsets_retention < 16 * housekeeping_interval {
-            return Err(Error::InvalidConfig {
-                setting: "offsets.retention.minutes",
-                value: format!("{offsets_retention:?}"),
-                limit: format!("at least sixteen housekeeping intervals of {housekeeping_interval:?} are allowed"),
-            });
-        }
-        if housekeeping_interval < Duration::from_millis(1) {
-            return Err(Error::InvalidConfig {
-                setting: "log.retention.check.interval.ms",
-                value: "0".into(),
-                limit: "at least 1 is allowed".into(),
-            });
-        }
-        check_directory(&*fs, &dir)?;
-        // What is written alone in a member's directory, the others do not have.
-        if !is_node && is_members(&*fs, &dir)? {
-            return Err(Error::MemberDirectory { path: dir });
-        }
-        let make = |path: &Path| fs.create_dir(path).map_err(|e| Error::io("create", path, e));
-        make(&dir)?;
-        let lock = lock(&*fs, &dir)?;
-        make(&dir.join("topics"))?;
-        sync_names(&*fs, &dir)?;
-        let meta = Meta::open(Arc::clone(&fs), dir.clone())?;
-        let housekeeper = Housekeeper::new(
-            Arc::clone(&fs),
-            &dir,
-            clock.clone(),
-            housekeeping_interval,
-            disk_budget,
-            compaction_memory,
-        );
-        let limiter = Arc::new(Limiter::new(clock.clone()));
-        let watcher: Weak<Limiter> = Arc::downgrade(&limiter);
-        clock.watch(watcher);
-        let home = Arc::new(Home {
-            meta,
-            housekeeper,
-            alerts: Arc::new(Alerts::new()),
-            producer_ids: ProducerIds::new(Arc::clone(&fs), dir.clone()),
-            replication: OnceLock::new(),
-            fs,
-            dir,
-            clock,
-            on_damage,
-            min_free,
-            #[cfg(feature = "network")]
-            request_memory,
-            guard: Arc::new(Guard::new(guard)),
-            limiter,
-            workers: Workers::new(),
-            lingerer: Arc::new(partition::lingerer()),
-            closer: Worker::new("headwater-close", |close: Box<dyn FnOnce() + Send>| close()),
-            is_closed: AtomicBool::new(false),
-            lock: Mutex::new(Some(lock)),
-        });
-        let registry = Arc::new(Registry::new(home, policy));
-        let rulebook = Rulebook(Arc::clone(&registry.home().guard));
-        let acls = Arc::new(Ledger::open(Arc::clone(&registry), rulebook)?);
-        let tariff = Tariff(Arc::clone(&registry.home().limiter));
-        let quotas = Arc::new(Ledger::open(Arc::clone(&registry), tariff)?);
-        let groups = Arc::new(Groups::new(Arc::clone(&registry), offsets_retention));
-        Ok(Broker {
-            caller: Caller::default(),
-            registry,
-            acls,
-            quotas,
-            groups,
-            memory: Arc::default(),
-            queues: Arc::default(),
-            #[cfg(feature = "network")]
-            users: Arc::default(),
-            #[cfg(feature = "network")]
-            transactions: Arc::default(),
-            closing: Arc::default(),
-            ports: Arc::default(),
-            attachment: Arc::default(),
-        })
-    }
-}
-
-/// Makes the names of `dir`, of what is in it and of all above it durable. All above, since an earlier open may have
-/// made any of them and failed before it came to this.
-fn sync_names(fs: &dyn Fs, dir: &Path) -> Result<()> {
-    let sync = |path: &Path| fs.sync_dir(path).map_err(|e| Error::io("sync", path, e));
-    sync(dir)?;
-    for (distance, above) in dir.ancestors().skip(1).enumerate() {
-        let above = if above.as_os_str().is_empty() { Path::new(".") } else { above };
-        match sync(above) {
-            // One that we may not open was not made by us, and its parent holds its name.
-            Err(Error::Io { source, .. }) if distance > 0 && source.kind() == io::ErrorKind::PermissionDenied => {}
-            synced => synced?,
-        }
-    }
-    Ok(())
-}
-
-/// Refuses a directory that is somebody else's, before anything in it is touched.
-fn check_directory(fs: &dyn Fs, dir: &Path) -> Result<()> {
-    let names = match fs.list(dir) {
-        Ok(names) => names,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) if error.kind() == io::ErrorKind::NotADirectory => {
-            return Err(Error::NotADataDirectory { path: dir.into(), reason: "it is a file".into() });
-        }
-        Err(error) => return Err(Error::io("list", dir, error)),
-    };
-    let is_ours = |name: &String| name == LOCK || name == META || name == "topics";
-    match names.iter().find(|name| !is_ours(name)) {
-        Some(stranger) if !names.iter().any(is_ours) => {
-            Err(Error::NotADataDirectory { path: dir.into(), reason: format!("it holds {stranger:?}") })
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Takes the directory's lock, which dies with the process.
-fn lock(fs: &dyn Fs, dir: &Path) -> Result<Arc<dyn crate::fs::File>> {
-    let path = dir.join(LOCK);
-    let file = match fs.lock(&path) {
-        Ok(file) => file,
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-            return Err(Error::Locked { path: dir.into(), holder: holder(fs, &path) });
-        }
-        Err(error) => return Err(Error::io("lock", &path, error)),
-    };
-    // For whoever is refused; nothing depends on it.
-    let line = format!("{:<11}\n", std::process::id());
-    let _ = file.write_at(line.as_bytes(), 0);
-    Ok(file)
-}
-
-fn holder(fs: &dyn Fs, path: &Path) -> Option<u32> {
-    let mut bytes = [0; 11];
-    let read = fs.open_read(path).ok()?.read_at(&mut bytes, 0).ok()?;
-    std::str::from_utf8(&bytes[..read]).ok()?.trim().parse().ok()
 }
