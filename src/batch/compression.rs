@@ -3,11 +3,14 @@
 //! What comes out is a batch of its own: the same header but for codec, length and checksum, and the records as they
 //! would lie there uncompressed. So whoever reads records knows of no compression.
 //!
+//! Compaction goes the other way too: [`deflate`] compresses a rewritten batch with the codec that it had.
+//!
 //! The bytes are a stranger's. What comes out is bounded while it is inflated, by nothing that the bytes say.
 //! Without the feature `compression` nothing comes out but the error that names it.
 
 use crate::batch::BatchError;
 use crate::batch::decode::BatchView;
+use crate::batch::header::Compression;
 
 /// The batch with its records uncompressed.
 ///
@@ -34,15 +37,35 @@ pub(crate) fn inflate(batch: &BatchView<'_>) -> Result<Vec<u8>, BatchError> {
     Err(BatchError::Compressed(batch.header().compression()))
 }
 
+/// Returns the uncompressed batch `plain` with its records compressed by `codec`.
+///
+/// The result is decompressed and compared before it is returned, because it replaces the only copy of the records. If
+/// that check fails, gzip is used, which every client reads.
+///
+/// # Errors
+/// [`BatchError::Compressed`] if that fails too, and without the feature `compression`.
+#[cfg(feature = "compression")]
+pub(crate) fn deflate(plain: &[u8], codec: Compression) -> Result<Vec<u8>, BatchError> {
+    let checked = |codec| {
+        let packed = codecs::deflate(plain, codec).ok()?;
+        (inflate(&BatchView::parse(&packed).ok()?).ok()? == plain).then_some(packed)
+    };
+    checked(codec).or_else(|| checked(Compression::Gzip)).ok_or(BatchError::Compressed(codec))
+}
+
+/// Fails: this build has no codecs.
+#[cfg(not(feature = "compression"))]
+pub(crate) fn deflate(_plain: &[u8], codec: Compression) -> Result<Vec<u8>, BatchError> {
+    Err(BatchError::Compressed(codec))
+}
+
 #[cfg(feature = "compression")]
 mod codecs {
-    use std::io::{self, Read};
+    use std::io::{self, Read, Write};
 
     use crate::batch::BatchError;
     use crate::batch::decode::BatchView;
-    use crate::batch::header::{
-        ATTRIBUTES_AT, BATCH_LENGTH_AT, CODEC_MASK, CRC_AT, Compression, HEADER_LEN, LENGTH_EXCLUDES, crc_of, put_field,
-    };
+    use crate::batch::header::{ATTRIBUTES_AT, CODEC_MASK, Compression, HEADER_LEN, put_field, reseal};
 
     /// What the records of any batch may come to, in bytes, however few it has on the wire.
     const INFLATED_MAX: usize = 64 << 20;
@@ -71,11 +94,50 @@ mod codecs {
             Compression::Zstd => plain.read_zstd(packed)?,
         }
         let mut out = plain.out;
-        let length = i32::try_from(out.len() - LENGTH_EXCLUDES).expect("it is far from 2 GiB");
-        put_field(&mut out, BATCH_LENGTH_AT, length.to_be_bytes());
         put_field(&mut out, ATTRIBUTES_AT, (batch.header().attributes & !CODEC_MASK).to_be_bytes());
-        let crc = crc_of(&out);
-        put_field(&mut out, CRC_AT, crc.to_be_bytes());
+        reseal(&mut out);
+        Ok(out)
+    }
+
+    /// Compresses the records of an uncompressed batch, in the framing that Kafka's Java client writes and reads.
+    pub(super) fn deflate(plain: &[u8], codec: Compression) -> io::Result<Vec<u8>> {
+        let (head, records) = plain.split_at(HEADER_LEN);
+        let mut out = head.to_vec();
+        match codec {
+            Compression::None => out.extend_from_slice(records),
+            Compression::Gzip => {
+                let mut encoder = flate2::write::GzEncoder::new(&mut out, flate2::Compression::default());
+                encoder.write_all(records)?;
+                encoder.finish()?;
+            }
+            Compression::Snappy => {
+                out.extend_from_slice(XERIAL_MAGIC);
+                out.extend_from_slice(&XERIAL_VERSIONS);
+                let mut encoder = snap::raw::Encoder::new();
+                for block in records.chunks(XERIAL_BLOCK_LEN) {
+                    let block = encoder.compress_vec(block)?;
+                    out.extend_from_slice(&(block.len() as u32).to_be_bytes());
+                    out.extend_from_slice(&block);
+                }
+            }
+            Compression::Lz4 => {
+                // The Java client refuses linked blocks.
+                use lz4_flex::frame::{BlockMode, BlockSize, FrameEncoder, FrameInfo};
+                let frame = FrameInfo::new().block_size(BlockSize::Max64KB).block_mode(BlockMode::Independent);
+                let mut encoder = FrameEncoder::with_frame_info(frame, &mut out);
+                encoder.write_all(records)?;
+                encoder.finish()?;
+            }
+            Compression::Zstd => {
+                use ruzstd::encoding::{CompressionLevel, compress_to_vec};
+                // This encoder has no error type: it panics on input that it cannot handle.
+                let frame = std::panic::catch_unwind(|| compress_to_vec(records, CompressionLevel::Fastest));
+                out.extend(frame.map_err(|_| io::Error::other("the zstd encoder panicked"))?);
+            }
+        }
+        let attributes = i16::from_be_bytes([head[ATTRIBUTES_AT], head[ATTRIBUTES_AT + 1]]);
+        put_field(&mut out, ATTRIBUTES_AT, (attributes | codec as i16).to_be_bytes());
+        reseal(&mut out);
         Ok(out)
     }
 
@@ -113,7 +175,7 @@ mod codecs {
         /// One block, or Java's stream of blocks.
         fn read_snappy(&mut self, packed: &[u8]) -> Result<(), BatchError> {
             let Some(stream) = packed.strip_prefix(XERIAL_MAGIC) else { return self.read_block(packed) };
-            let mut rest = stream.get(XERIAL_VERSIONS_LEN..).ok_or(NOT_ITS_CODEC)?;
+            let mut rest = stream.get(XERIAL_VERSIONS.len()..).ok_or(NOT_ITS_CODEC)?;
             while let Some((length, behind)) = rest.split_first_chunk() {
                 let length = usize::try_from(i32::from_be_bytes(*length)).map_err(|_| NOT_ITS_CODEC)?;
                 let (block, behind) = behind.split_at_checked(length).ok_or(NOT_ITS_CODEC)?;
@@ -143,7 +205,10 @@ mod codecs {
 
     /// How a stream of snappy-java begins; versions and blocks follow.
     const XERIAL_MAGIC: &[u8] = b"\x82SNAPPY\0";
-    const XERIAL_VERSIONS_LEN: usize = 8;
+    /// The stream's version and the oldest version that can read it: both 1.
+    const XERIAL_VERSIONS: [u8; 8] = [0, 0, 0, 1, 0, 0, 0, 1];
+    /// Uncompressed bytes per block: the default of snappy-java.
+    const XERIAL_BLOCK_LEN: usize = 32 << 10;
     /// Three bytes of snappy come to 64 at most.
     const SNAPPY_TIMES: usize = 22;
 }
@@ -261,6 +326,7 @@ mod tests {
             let plain = batch(&values);
             for codec in CODECS {
                 prop_assert_eq!(inflated(&pack(&plain, codec)), Ok(plain.clone()), "{}", codec);
+                prop_assert_eq!(inflated(&deflate(&plain, codec).expect("compressed")), Ok(plain.clone()), "{}", codec);
             }
         }
 

@@ -7,14 +7,19 @@
 //! segment is clean stands in its header, so nothing else has to be remembered (F-22).
 //!
 //! Old segments first: when a tombstone gets its date, everything of its key before it is gone, durably. A segment that
-//! cannot be read, or not by this build (part of a transaction, or compressed without the feature `compression`), is
-//! left as it is, and no tombstone behind it gets a date.
+//! cannot be read, or not by this build (compressed without the feature `compression`), is left as it is, and no
+//! tombstone or transaction marker behind it gets a date.
+//!
+//! A run stops before the first segment with records of a transaction that has no marker yet ([`transactions`]). Aborted
+//! records are not learned, so they supersede nothing.
 //!
 //! The new file is written beside the old ones and synced. Renamed to `.swap` it is the truth, also if everything ends
 //! here: recovery does the rest (`storage::recovery`). Then the list is changed, the files that it covers are removed,
 //! and last it gets the first one's name. Who reads an old segment keeps its map.
 
-use std::collections::{BTreeMap, HashMap};
+mod transactions;
+
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -23,9 +28,10 @@ use std::time::Duration;
 use crate::batch::BatchView;
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
+use crate::log::compaction::transactions::TransactionScan;
 use crate::log::segments::Piece;
 use crate::log::{Log, LogSpec};
-use crate::storage::compaction::{Judge, Output, Scratch, Unreadable, Verdict, judgeable};
+use crate::storage::compaction::{Judge, Output, Scratch, Uncommitted, Unreadable, Verdict, judgeable};
 use crate::storage::frame::HEAD_LEN;
 use crate::storage::name::FileName;
 use crate::storage::offset_map::OffsetMap;
@@ -45,9 +51,12 @@ pub(crate) struct Compaction {
     pub(crate) min_dirty_percent: u8,
     /// Leave segments with younger records alone.
     pub(crate) min_lag: Duration,
+    /// Begin, however little is dirty, once a dirty segment starts with a record this old.
+    pub(crate) max_lag: Option<Duration>,
     /// How long a tombstone stays after the first compaction that met it.
     pub(crate) delete_retention: Duration,
-    /// None goes, whatever its date: a replica that is behind may have the value, and would never hear of its end.
+    /// None goes, whatever its date: a replica that is behind may have the value, and would never hear of its end. The
+    /// same holds for transaction markers.
     pub(crate) keeps_tombstones: bool,
     /// For the keys of one pass, in bytes.
     pub(crate) memory_bytes: usize,
@@ -59,6 +68,7 @@ impl Compaction {
         Self {
             min_dirty_percent: config.min_dirty_percent,
             min_lag: config.min_compaction_lag,
+            max_lag: config.max_compaction_lag,
             delete_retention: config.delete_retention,
             keeps_tombstones: false,
             memory_bytes,
@@ -77,7 +87,7 @@ pub(crate) struct Compacted {
     pub(crate) bytes_in: u64,
     /// What they take now, in bytes.
     pub(crate) bytes_out: u64,
-    /// Records that went: superseded ones, and tombstones that were due.
+    /// Records that went: superseded and aborted ones, and tombstones and transaction markers that were due.
     pub(crate) records_removed: u64,
 }
 
@@ -116,6 +126,7 @@ struct Memory {
     known: BTreeMap<Offset, Known>,
     /// The last batch of each producer id, by base offset; `None` until the clean segments were asked.
     producers: Option<HashMap<i64, Offset>>,
+    transactions: TransactionScan,
     /// Segments whose files could not get their names, kept so that they can be read until the next open.
     stuck: Vec<Arc<Segment>>,
     /// The names of the files may not be what they should be: nothing is compacted before the next open.
@@ -143,7 +154,11 @@ impl Paused {
 
     /// Gives a whole file the place of those that it covers; whether they were still there.
     pub(crate) fn swap(&self, bases: &[Offset], segment: Segment) -> Result<bool> {
-        Ok(self.0.swap(&mut self.0.compactor.memory.lock(), bases, Arc::new(segment))?.is_some())
+        let mut memory = self.0.compactor.memory.lock();
+        // The repaired segment may have the markers that were missing.
+        memory.transactions = TransactionScan::default();
+        memory.known.retain(|_, known| !known.is_left_alone);
+        Ok(self.0.swap(&mut memory, bases, Arc::new(segment))?.is_some())
     }
 }
 
@@ -163,7 +178,13 @@ struct Known {
     bytes: u64,
     /// It cannot be read, or not by this release.
     is_left_alone: bool,
+    /// The timestamp of its first records, or [`AGE_UNKNOWN`].
+    first_time: Timestamp,
 }
+
+/// Stands for a timestamp that is missing or lies in the future. It exceeds any maximum lag: to compact early is allowed,
+/// to compact late is not.
+const AGE_UNKNOWN: Timestamp = Timestamp(i64::MIN);
 
 /// A sealed segment that may be compacted.
 #[derive(Clone, Debug)]
@@ -173,16 +194,26 @@ struct Source {
 }
 
 impl Source {
-    /// Up to where it is clean.
+    /// Up to where it is clean. A stub is a superseded record, so a segment that may have one is dirty from its start.
     fn clean_to(&self) -> Offset {
-        self.known.compacted.map_or(self.offsets.start, |compacted| compacted.clean_to)
+        let compacted = self.known.compacted.filter(|compacted| !compacted.may_have_stubs);
+        compacted.map_or(self.offsets.start, |compacted| compacted.clean_to)
+    }
+
+    fn may_have_stubs(&self) -> bool {
+        self.known.compacted.is_some_and(|compacted| compacted.may_have_stubs)
+    }
+
+    /// Returns whether compaction has written it, and has kept batches with a producer id.
+    fn has_producers(&self) -> bool {
+        self.known.compacted.is_some_and(|compacted| compacted.has_producers)
     }
 
     fn is_dirty(&self) -> bool {
         !self.known.is_left_alone && self.clean_to() < self.offsets.end
     }
 
-    /// When the first of its tombstones may go.
+    /// When the first of its tombstones or transaction markers may go.
     fn tombstones_go(&self) -> Timestamp {
         match self.known.compacted {
             Some(compacted) if !self.known.is_left_alone => compacted.tombstones_go,
@@ -226,13 +257,15 @@ impl Log {
         if let Some(failure) = &memory.failure {
             return Err(failure.clone());
         }
-        let Some(limit) = self.flush.recovery_segment() else { return Ok(None) };
         if memory.is_paused || self.compactor.is_abandoned() || self.fence().is_some() {
             return Ok(None);
         }
-        let mut run = Run { log: self, policy, now, limit, memory: &mut memory, done: Compacted::default(), kept: 1.0 };
-        let sources = run.sources()?;
-        if !run.is_due(&sources) {
+        // After a crash the recovery point would otherwise wait for the next append, which may never come.
+        self.flush.pass_sealed(self)?;
+        let Some(limit) = self.flush.recovery_segment() else { return Ok(None) };
+        let mut run = Run::new(self, policy, now, limit, &mut memory);
+        let sources = run.due_sources()?;
+        if sources.is_empty() {
             return Ok(None);
         }
         let _compacting = span!("compact", partition = self.partition());
@@ -255,6 +288,13 @@ struct Run<'a> {
     done: Compacted,
     /// What part of the bytes of dirty segments stayed, lately.
     kept: f64,
+    /// As [`Scratch::awaiting_marker`], before the segment that is being judged.
+    awaiting_before: HashSet<i64>,
+    /// The same behind it, once it was walked to its end.
+    awaiting_behind: HashSet<i64>,
+    /// Retention has deleted a segment that was being rewritten, so the others of its group keep their superseded records.
+    /// No later segment may be marked clean then, or its tombstones would expire before the values that they delete.
+    is_overtaken: bool,
 }
 
 /// What a pass knows.
@@ -275,7 +315,22 @@ struct Group {
     is_worth_it: bool,
 }
 
-impl Run<'_> {
+impl<'a> Run<'a> {
+    fn new(log: &'a Arc<Log>, policy: &'a Compaction, now: Timestamp, limit: Offset, memory: &'a mut Memory) -> Self {
+        Self {
+            log,
+            policy,
+            now,
+            limit,
+            memory,
+            done: Compacted::default(),
+            kept: 1.0,
+            awaiting_before: HashSet::new(),
+            awaiting_behind: HashSet::new(),
+            is_overtaken: false,
+        }
+    }
+
     /// The segments that may be compacted now.
     fn sources(&mut self) -> Result<Vec<Source>> {
         let pieces = self.log.segments.pieces();
@@ -304,21 +359,39 @@ impl Run<'_> {
                 compacted: segment.compacted().copied(),
                 bytes: self.log.segments.bytes_of(self.log, piece),
                 is_left_alone: false,
+                first_time: self.first_time(&segment),
             },
-            Err(Error::Damaged(_)) => Known { compacted: None, bytes: 0, is_left_alone: true },
+            Err(Error::Damaged(_)) => Known { compacted: None, bytes: 0, is_left_alone: true, first_time: AGE_UNKNOWN },
             Err(error) => return Err(error),
         };
         self.memory.known.insert(base, known);
         Ok(known)
     }
 
+    /// Returns the timestamp of the first batch of records in a segment.
+    fn first_time(&self, segment: &Segment) -> Timestamp {
+        let mut position = FIRST_FRAME;
+        while let Found::Batch { batch, end } = segment.at(position) {
+            let header = batch.header();
+            if !header.is_control() && header.records_count > 0 {
+                let time = header.max_timestamp;
+                return if (0..=self.now.0).contains(&time.0) { time } else { AGE_UNKNOWN };
+            }
+            position = end;
+        }
+        AGE_UNKNOWN
+    }
+
     fn is_too_young(&self, source: &Source) -> Result<bool> {
         if self.policy.min_lag.is_zero() {
             return Ok(false);
         }
-        let lag = i64::try_from(self.policy.min_lag.as_millis()).unwrap_or(i64::MAX);
         let latest = self.log.segments.open(self.log, source.offsets.start)?.latest();
-        Ok(latest > Timestamp(self.now.0.saturating_sub(lag)))
+        Ok(latest > self.ago(self.policy.min_lag))
+    }
+
+    fn ago(&self, lag: Duration) -> Timestamp {
+        Timestamp(self.now.0.saturating_sub(i64::try_from(lag.as_millis()).unwrap_or(i64::MAX)))
     }
 
     /// Tombstones of this date and before may go.
@@ -326,38 +399,66 @@ impl Run<'_> {
         if self.policy.keeps_tombstones { Timestamp(i64::MIN) } else { self.now }
     }
 
-    fn is_due(&self, sources: &[Source]) -> bool {
+    /// Returns the segments to compact now; none if nothing is due.
+    fn due_sources(&mut self) -> Result<Vec<Source>> {
+        let mut sources = self.sources()?;
+        let clean = sources.iter().position(Source::is_dirty).unwrap_or(sources.len());
+        if self.is_dirty_part_due(&sources, clean) {
+            let dirty = sources[clean].offsets.start..sources[sources.len() - 1].offsets.end;
+            let stable_end = self.memory.transactions.stable_end(self.log, dirty)?;
+            sources.truncate(clean + sources[clean..].partition_point(|source| source.offsets.end <= stable_end));
+            if self.is_dirty_part_due(&sources, clean) {
+                return Ok(sources);
+            }
+        }
+        // Expiry alone leaves the dirty part to the ratio. Otherwise every such run would set new dates, and so cause
+        // another run.
+        sources.truncate(clean);
+        Ok(if self.has_expired(&sources) { sources } else { Vec::new() })
+    }
+
+    /// Returns whether the segments behind the first `clean` ones are to be compacted.
+    fn is_dirty_part_due(&self, sources: &[Source], clean: usize) -> bool {
         let bytes = |dirty: bool| -> u64 {
             sources.iter().filter(|source| source.is_dirty() == dirty).map(|source| source.known.bytes).sum()
         };
-        let (dirty, clean) = (bytes(true), bytes(false));
+        let (dirty, all) = (bytes(true), bytes(true) + bytes(false));
         let percent = u64::from(self.policy.min_dirty_percent);
-        // The log's last record stays. If that is a tombstone it would be due for ever, so its segment waits for more.
-        let end = self.log.end();
-        dirty > 0 && dirty.saturating_mul(100) >= percent.saturating_mul(dirty + clean)
-            || sources.iter().any(|source| source.tombstones_go() <= self.due_date() && source.offsets.end < end)
+        let is_overdue = |source: &Source| {
+            source.may_have_stubs() || self.policy.max_lag.is_some_and(|lag| source.known.first_time <= self.ago(lag))
+        };
+        dirty > 0 && dirty.saturating_mul(100) >= percent.saturating_mul(all)
+            || sources.iter().any(|source| source.is_dirty() && is_overdue(source))
+            || self.has_expired(&sources[clean..])
+    }
+
+    fn has_expired(&self, sources: &[Source]) -> bool {
+        sources.iter().any(|source| source.tombstones_go() <= self.due_date())
     }
 
     fn all_passes(&mut self, mut sources: Vec<Source>) -> Result<()> {
+        let end = sources.last().map_or(0, |last| last.offsets.end);
+        let mut from = sources.iter().find(|source| source.is_dirty()).map_or(end, Source::clean_to);
         loop {
-            let lesson = self.learn(&sources)?;
+            let lesson = self.learn(&sources, from..end)?;
             self.rewrite(&sources, &lesson)?;
-            if sources.last().is_none_or(|last| lesson.known_to >= last.offsets.end) {
+            if lesson.known_to >= end || self.is_overtaken {
                 return Ok(());
             }
             sources = self.sources()?;
+            sources.retain(|source| source.offsets.end <= end);
+            from = lesson.known_to;
         }
     }
 
-    /// Reads the dirty segments for the last offset of each key, as far as the memory goes.
-    fn learn(&mut self, sources: &[Source]) -> Result<Lesson> {
+    /// Reads these offsets for the last one of each key, as far as the memory goes.
+    fn learn(&mut self, sources: &[Source], offsets: Range<Offset>) -> Result<Lesson> {
         let mut producers = match self.memory.producers.take() {
             Some(producers) => producers,
             None => self.ask_for_producers(sources)?,
         };
-        let known_to = sources.last().map_or(0, |last| last.offsets.end);
-        let dirty = sources.iter().position(Source::is_dirty).map_or(&[][..], |first| &sources[first..]);
-        let from = dirty.first().map_or(known_to, Source::clean_to);
+        let Range { start: from, end: known_to } = offsets;
+        let dirty = &sources[sources.partition_point(|source| source.offsets.end <= from)..];
         let fs = &self.log.spec.fs;
         let last = OffsetMap::new(known_to - from, self.policy.memory_bytes, [fs.random(), fs.random()]);
         let mut lesson = Lesson { last, known_to };
@@ -365,6 +466,9 @@ impl Run<'_> {
         for source in dirty.iter().filter(|source| !source.known.is_left_alone) {
             let walked = self.walk(source, |batch, _| {
                 note_producer(&mut producers, batch);
+                if self.memory.transactions.uncommitted.is_aborted(batch.header())? {
+                    return Ok(());
+                }
                 let bytes = judgeable(batch)?;
                 let batch = BatchView::parse(&bytes).map_err(|_| Unreadable)?;
                 hashed.clear();
@@ -395,8 +499,7 @@ impl Run<'_> {
     /// Reads the clean segments that have batches with a producer id: once a session.
     fn ask_for_producers(&self, sources: &[Source]) -> Result<HashMap<i64, Offset>> {
         let mut producers = HashMap::new();
-        let has_producers = |source: &&Source| source.known.compacted.is_some_and(|compacted| compacted.has_producers);
-        for source in sources.iter().filter(has_producers) {
+        for source in sources.iter().filter(|source| source.has_producers()) {
             let walked = self.walk(source, |batch, _| {
                 note_producer(&mut producers, batch);
                 Ok(())
@@ -463,26 +566,35 @@ impl Run<'_> {
     /// Writes anew what changes.
     fn rewrite(&mut self, sources: &[Source], lesson: &Lesson) -> Result<()> {
         let producers = self.memory.producers.take().unwrap_or_default();
-        let rewritten = self.rewrite_with(sources, lesson, &producers);
-        self.memory.producers = Some(producers);
+        let transactions = std::mem::take(&mut self.memory.transactions);
+        let rewritten = self.rewrite_with(sources, lesson, &producers, &transactions.uncommitted);
+        (self.memory.producers, self.memory.transactions) = (Some(producers), transactions);
         rewritten
     }
 
-    fn rewrite_with(&mut self, sources: &[Source], lesson: &Lesson, producers: &HashMap<i64, Offset>) -> Result<()> {
+    fn rewrite_with(
+        &mut self,
+        sources: &[Source],
+        lesson: &Lesson,
+        producers: &HashMap<i64, Offset>,
+        uncommitted: &Uncommitted,
+    ) -> Result<()> {
         let retention = i64::try_from(self.policy.delete_retention.as_millis()).unwrap_or(i64::MAX);
         let mut judge = Judge {
             last: &lesson.last,
             known_to: lesson.known_to,
             producers,
+            uncommitted,
             now: self.due_date(),
             date: Some(Timestamp(self.now.0.saturating_add(retention))),
-            last_of_all: self.log.end().saturating_sub(1),
         };
+        self.awaiting_behind.clear();
         let mut group = None;
         for (at, source) in sources.iter().enumerate() {
-            if source.offsets.start >= lesson.known_to {
+            if source.offsets.start >= lesson.known_to || self.is_overtaken {
                 break;
             }
+            self.awaiting_before.clone_from(&self.awaiting_behind);
             let changes = if self.is_left_alone(source) { Err(Stop::Unreadable) } else { self.changes(source, &judge) };
             let taken = match changes {
                 Ok(true) => self.take(&mut group, source, &judge),
@@ -509,21 +621,25 @@ impl Run<'_> {
     }
 
     /// Whether a segment has to be written anew. Reads a clean one as far as to the first record that goes.
-    fn changes(&self, source: &Source, judge: &Judge<'_>) -> Result<bool, Stop> {
+    fn changes(&mut self, source: &Source, judge: &Judge<'_>) -> Result<bool, Stop> {
         if source.is_dirty() {
             return Ok(true);
         }
-        if judge.last.is_empty() && source.tombstones_go() > self.due_date() {
+        // A marker may get its date because of what an earlier segment has lost.
+        if judge.last.is_empty() && source.tombstones_go() > self.due_date() && !source.has_producers() {
             return Ok(false);
         }
-        let mut scratch = Scratch::default();
+        let mut scratch = Scratch::after(&self.awaiting_before);
         let walked = self.walk(source, |batch, _| match judge.judge(batch, &mut scratch)? {
             // A header alone is not worth it.
             Verdict::Same | Verdict::Gone { removed: 0 } => Ok(()),
             Verdict::Changed { .. } | Verdict::Gone { .. } => Err(Stop::Enough),
         });
         match walked {
-            Ok(()) => Ok(false),
+            Ok(()) => {
+                self.awaiting_behind = scratch.awaiting_marker;
+                Ok(false)
+            }
             Err(Stop::Enough) => Ok(true),
             Err(stop) => Err(stop),
         }
@@ -585,7 +701,7 @@ impl Run<'_> {
         let (mark, before) = (group.output.mark(), group.output.len());
         let path = group.output.path().to_path_buf();
         let write_error = |e: io::Error| self.log.space_error("write", &path, e, source.known.bytes);
-        let (mut scratch, mut removed, mut changed) = (Scratch::default(), 0, source.is_dirty());
+        let (mut scratch, mut removed, mut changed) = (Scratch::after(&self.awaiting_before), 0, source.is_dirty());
         let walked = self.walk(source, |batch, bytes| {
             let put = match judge.judge(batch, &mut scratch)? {
                 Verdict::Same => group.output.put(bytes),
@@ -606,6 +722,7 @@ impl Run<'_> {
                 if source.is_dirty() && source.known.bytes > 0 {
                     self.kept = (group.output.len() - before) as f64 / source.known.bytes as f64;
                 }
+                self.awaiting_behind = scratch.awaiting_marker;
                 // Two in one is worth it by itself.
                 group.is_worth_it |= changed || !group.bases.is_empty();
                 group.bases.push(source.offsets.start);
@@ -629,7 +746,7 @@ impl Run<'_> {
     /// Ends the file and puts it in the place of what it covers.
     fn finish_up_to(&mut self, group: Option<Group>, known_to: Offset) -> Result<()> {
         let Some(group) = group else { return Ok(()) };
-        if !group.is_worth_it {
+        if !group.is_worth_it || self.is_overtaken {
             self.discard(Some(group));
             return Ok(());
         }
@@ -650,7 +767,10 @@ impl Run<'_> {
                 Ok(())
             }
             // Retention was there meanwhile.
-            Ok(None) => Ok(()),
+            Ok(None) => {
+                self.is_overtaken = true;
+                Ok(())
+            }
             Err(error) => {
                 self.log.remove_output(bases[0]);
                 Err(error)
@@ -691,7 +811,12 @@ impl Log {
             memory.failure = Some(error.clone());
             return Err(error);
         }
-        let known = Known { compacted: segment.compacted().copied(), bytes: segment.size(), is_left_alone: false };
+        let known = Known {
+            compacted: segment.compacted().copied(),
+            bytes: segment.size(),
+            is_left_alone: false,
+            first_time: AGE_UNKNOWN,
+        };
         memory.known.retain(|base, _| !bases.contains(base));
         memory.known.insert(base, known);
         Ok(Some(segment.size()))
@@ -746,7 +871,7 @@ impl Log {
 
 fn note_producer(producers: &mut HashMap<i64, Offset>, batch: &BatchView<'_>) {
     let header = batch.header();
-    if header.producer_id >= 0 {
+    if header.producer_id >= 0 && !header.is_control() {
         let last = producers.entry(header.producer_id).or_default();
         *last = header.base_offset.max(*last);
     }

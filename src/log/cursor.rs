@@ -247,6 +247,11 @@ impl Cursor {
                         self.pass_over(segment.path(), position, offsets.start, "offsets are missing")?;
                         continue;
                     }
+                    // A gap that compaction has left reaches to the end of what is visible.
+                    if offsets.start >= visible {
+                        (self.next, self.place) = (visible, Some((segment, position)));
+                        return Ok(None);
+                    }
                     let start = position + HEAD_LEN;
                     let bytes = start..start + header.batch_len as u64;
                     self.place = Some((Arc::clone(&segment), end));

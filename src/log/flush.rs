@@ -428,7 +428,6 @@ impl Flush {
     }
 
     /// Syncs the sealed segments, and moves the recovery point behind them.
-    #[cfg(feature = "network")]
     pub(crate) fn pass_sealed(&self, log: &Log) -> Result<()> {
         let Some(base) = self.last_segment().map(|last| last.base_offset()) else { return Ok(()) };
         if self.recovery_segment() >= Some(base) {

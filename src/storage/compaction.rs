@@ -1,28 +1,32 @@
 //! Writing segments anew with the last record of each key: which records stay, and the file that they go to.
 //!
 //! A batch that loses nothing is copied byte for byte. One that loses records keeps its header: base offset, last
-//! offset delta, producer and sequence; only length, count, latest timestamp and checksum are new. Each record keeps
-//! its offset. A tombstone is kept until its *date*, which the first compaction that meets it gives to its batch, as
-//! Kafka does (KIP-534): bit 6 of the attributes says that the base timestamp is that date, and the records' deltas
-//! are counted from there. The last batch of each producer id stays as a header at least, since duplicates are told
-//! by it; so does its last record, if that has headers, though without its value: they may say how far the producer has
-//! come. Without the value it cannot bring back what a tombstone behind it has deleted. F-22 has the bytes.
+//! offset delta, producer, sequence and codec; only length, count, latest timestamp and checksum are new. A record
+//! stays as it was written, at its offset, or is removed whole. A tombstone is kept until its *date*, which the first
+//! compaction that meets it gives to its batch, as Kafka does (KIP-534): bit 6 of the attributes says that the base
+//! timestamp is that date, and the records' deltas are counted from there.
 //!
-//! A compressed batch is inflated to be judged. One that loses nothing stays as it came; one that changes is written
-//! uncompressed.
+//! The records of an aborted transaction are removed. A transaction marker stays while any record of its transaction
+//! does; then it gets a date, like a tombstone.
+//!
+//! Two kinds of batch stay as an empty header when they lose all records: the last batch of each producer id, by which
+//! duplicates are detected, and the last batch of the compacted range, which takes a Kafka client to the end of that
+//! range. F-22 has the bytes.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::batch::header::{
-    ATTRIBUTES_AT, BASE_TIMESTAMP_AT, BATCH_LENGTH_AT, BatchHeader, CONTROL_BIT, CRC_AT, LENGTH_EXCLUDES,
-    MAX_TIMESTAMP_AT, RECORDS_COUNT_AT, TRANSACTIONAL_BIT, TimestampType, crc_of, put_field,
+    ATTRIBUTES_AT, BASE_TIMESTAMP_AT, BatchHeader, CODEC_MASK, MAX_TIMESTAMP_AT, PRODUCER_EPOCH_AT, PRODUCER_ID_AT,
+    RECORDS_COUNT_AT, TRANSACTIONAL_BIT, TimestampType, put_field, reseal,
 };
+use crate::batch::numbering::{LAST_NUMBER_BIT, numbers};
 use crate::batch::varint::{self, Reader};
-use crate::batch::{BatchView, Compression, HEADER_LEN, compression};
+use crate::batch::{BatchView, Compression, HEADER_LEN, ProducerStamp, compression};
 use crate::fs::{File, Fs};
 use crate::record::RecordView;
 use crate::storage::checkpoint::Owner;
@@ -33,10 +37,8 @@ use crate::storage::offset_map::{Hash, OffsetMap};
 use crate::storage::segment::{Compacted, FIRST_FRAME, Header, NEVER, Segment, Span, index_frame};
 use crate::types::{Offset, Timestamp};
 
-/// The base timestamp is the date from which on the batch's tombstones may go.
+/// The base timestamp is the date from which on the batch's tombstones, or the marker that it holds, may go.
 const DATED_BIT: i16 = 1 << 6;
-/// Whether records of a transaction count nobody here can say.
-const TRANSACTION_BITS: i16 = TRANSACTIONAL_BIT | CONTROL_BIT;
 
 /// Why a batch is not looked into, nor what else is in its segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -44,14 +46,52 @@ pub(crate) struct Unreadable;
 
 /// The bytes of a batch with its records uncompressed, if they can be judged.
 pub(crate) fn judgeable<'a>(batch: &BatchView<'a>) -> Result<Cow<'a, [u8]>, Unreadable> {
-    let header = batch.header();
-    if header.attributes & TRANSACTION_BITS != 0 {
-        return Err(Unreadable);
-    }
-    if header.compression() == Compression::None {
+    if batch.header().compression() == Compression::None {
         return Ok(Cow::Borrowed(batch.bytes()));
     }
     compression::inflate(batch).map(Cow::Owned).map_err(|_| Unreadable)
+}
+
+/// The transactions that have ended without being known to have committed.
+#[derive(Debug, Default)]
+pub(crate) struct Uncommitted {
+    /// By producer id and first offset: the offset at which the transaction ends, and how.
+    ends: BTreeMap<(i64, Offset), (Offset, Ending)>,
+}
+
+/// How an [`Uncommitted`] transaction ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Ending {
+    Aborted,
+    /// Its marker may lie in a corrupt part of the log.
+    Unknown,
+}
+
+impl Uncommitted {
+    pub(crate) fn insert(&mut self, producer_id: i64, offsets: Range<Offset>, ending: Ending) {
+        self.ends.insert((producer_id, offsets.start), (offsets.end, ending));
+    }
+
+    /// Forgets the transactions that end at or before `offset`.
+    pub(crate) fn forget_before(&mut self, offset: Offset) {
+        self.ends.retain(|_, (end, _)| *end > offset);
+    }
+
+    /// Returns whether the batch holds records of an aborted transaction.
+    ///
+    /// # Errors
+    /// [`Unreadable`] if the outcome of its transaction is unknown.
+    pub(crate) fn is_aborted(&self, header: &BatchHeader) -> Result<bool, Unreadable> {
+        if !header.is_transactional() || header.is_control() {
+            return Ok(false);
+        }
+        let (id, offset) = (header.producer_id, header.base_offset);
+        match self.ends.range((id, 0)..=(id, offset)).next_back() {
+            Some((_, (end, Ending::Aborted))) if offset < *end => Ok(true),
+            Some((_, (end, Ending::Unknown))) if offset < *end => Err(Unreadable),
+            _ => Ok(false),
+        }
+    }
 }
 
 /// Who knows which records stay.
@@ -63,12 +103,12 @@ pub(crate) struct Judge<'a> {
     pub(crate) known_to: Offset,
     /// The last batch of each producer id, by base offset.
     pub(crate) producers: &'a HashMap<i64, Offset>,
+    /// Every other transaction with records before `known_to` has committed.
+    pub(crate) uncommitted: &'a Uncommitted,
     pub(crate) now: Timestamp,
-    /// The date that tombstones without one get; `None` where something before them could not be compacted, so that an
-    /// older record of their key may still be there.
+    /// The date that tombstones and markers without one get; `None` where something before them could not be compacted,
+    /// so that an older record of their key or transaction may still be there.
     pub(crate) date: Option<Timestamp>,
-    /// The log's last record: it stays in any case.
-    pub(crate) last_of_all: Offset,
 }
 
 /// What becomes of a batch.
@@ -93,21 +133,62 @@ pub(crate) enum Verdict {
 pub(crate) struct Scratch {
     /// The batch as it was written anew.
     pub(crate) out: Vec<u8>,
+    /// The producer ids with transactional records that stay and whose marker is still to come.
+    pub(crate) awaiting_marker: HashSet<i64>,
     /// Of the records' keys, in their order.
     hashes: Vec<Option<Hash>>,
 }
 
+impl Scratch {
+    /// Continues behind batches that have left these producers [awaiting their marker](Self::awaiting_marker).
+    pub(crate) fn after(awaiting_marker: &HashSet<i64>) -> Self {
+        Self { awaiting_marker: awaiting_marker.clone(), ..Self::default() }
+    }
+}
+
 impl Judge<'_> {
-    /// Judges a batch, and writes it into `scratch` where it changes.
+    /// Judges a batch, and writes it into `scratch` where it changes. Batches must come in the order of the log.
     ///
     /// # Errors
     /// [`Unreadable`]; what is in `scratch` then means nothing.
     pub(crate) fn judge(&self, batch: &BatchView<'_>, scratch: &mut Scratch) -> Result<Verdict, Unreadable> {
-        let bytes = judgeable(batch)?;
+        let header = batch.header();
+        scratch.out.clear();
+        if header.base_offset >= self.known_to {
+            Ok(Verdict::Same)
+        } else if header.is_control() {
+            self.judge_marker(batch, scratch)
+        } else if header.records_count == 0 {
+            Ok(if self.keeps_header(header) { Verdict::Same } else { Verdict::Gone { removed: 0 } })
+        } else if self.uncommitted.is_aborted(header)? {
+            Ok(self.remove_all(batch, &mut scratch.out))
+        } else {
+            self.judge_records(batch, scratch)
+        }
+    }
+
+    fn judge_marker(&self, marker: &BatchView<'_>, scratch: &mut Scratch) -> Result<Verdict, Unreadable> {
+        let header = marker.header();
+        if scratch.awaiting_marker.remove(&header.producer_id) {
+            return Ok(Verdict::Same);
+        }
+        match (date_of(header), self.date) {
+            (Some(date), _) if date <= self.now => Ok(self.remove_all(marker, &mut scratch.out)),
+            (None, Some(date)) => {
+                scratch.out.extend_from_slice(marker.bytes());
+                redate(&mut scratch.out, header.base_timestamp, date)?;
+                reseal(&mut scratch.out);
+                Ok(Verdict::Changed { removed: 0 })
+            }
+            _ => Ok(Verdict::Same),
+        }
+    }
+
+    fn judge_records(&self, stored: &BatchView<'_>, scratch: &mut Scratch) -> Result<Verdict, Unreadable> {
+        let bytes = judgeable(stored)?;
         let batch = BatchView::parse(&bytes).map_err(|_| Unreadable)?;
         let header = batch.header();
-        let Scratch { out, hashes } = scratch;
-        out.clear();
+        let Scratch { out, awaiting_marker, hashes } = scratch;
         hashes.clear();
         for record in batch.records() {
             let record = record.map_err(|_| Unreadable)?;
@@ -115,7 +196,7 @@ impl Judge<'_> {
         }
         self.last.bring_near(hashes.iter().flatten().copied());
         let mut hashes = hashes.iter();
-        let mut kept = Kept { count: 0, latest: Timestamp(i64::MIN), has_undated: false, has_less: false };
+        let mut kept = Kept { count: 0, latest: Timestamp(i64::MIN), has_undated: false };
         let mut records = batch.records();
         // What stays and was not copied yet.
         let mut run = records.rest();
@@ -123,12 +204,8 @@ impl Judge<'_> {
             let before = records.rest();
             let Some(record) = records.next() else { break };
             let record = record.map_err(|_| Unreadable)?;
-            let goes = !self.keeps(header, &record, hashes.next().copied().flatten());
-            let is_word = goes && self.keeps_header(header) && may_be_last_word(header, &record);
-            if !goes || is_word {
+            if self.keeps(header, &record, hashes.next().copied().flatten()) {
                 kept.note(header, &record, header.last_offset() < self.known_to);
-            }
-            if !goes || is_word && record.value.is_none() {
                 continue;
             }
             if out.is_empty() {
@@ -136,19 +213,17 @@ impl Judge<'_> {
             }
             out.extend_from_slice(&run[..run.len() - before.len()]);
             run = records.rest();
-            if is_word {
-                take_value(out, &before[..before.len() - run.len()])?;
-                kept.has_less = true;
-            }
+        }
+        if kept.count == 0 {
+            return Ok(self.remove_all(&batch, out));
+        }
+        if header.is_transactional() {
+            awaiting_marker.insert(header.producer_id);
         }
         let removed = header.records_count - kept.count;
         let date = self.date.filter(|_| kept.has_undated);
-        if removed == 0 && !kept.has_less && date.is_none() {
-            let is_gone = header.records_count == 0 && !self.keeps_header(header);
-            return Ok(if is_gone { Verdict::Gone { removed } } else { Verdict::Same });
-        }
-        if kept.count == 0 && !self.keeps_header(header) {
-            return Ok(Verdict::Gone { removed });
+        if removed == 0 && date.is_none() {
+            return Ok(Verdict::Same);
         }
         if out.is_empty() {
             out.extend_from_slice(&bytes[..HEADER_LEN]);
@@ -158,12 +233,44 @@ impl Judge<'_> {
             redate(out, header.base_timestamp, date)?;
         }
         kept.seal(header, out);
+        let codec = stored.header().compression();
+        if codec != Compression::None {
+            *out = compression::deflate(out, codec).map_err(|_| Unreadable)?;
+        }
         Ok(Verdict::Changed { removed })
+    }
+
+    /// Removes all records of a batch. If its header has to stay, writes that to `out`.
+    fn remove_all(&self, batch: &BatchView<'_>, out: &mut Vec<u8>) -> Verdict {
+        let header = batch.header();
+        let removed = header.records_count;
+        if !self.keeps_header(header) {
+            return Verdict::Gone { removed };
+        }
+        out.clear();
+        out.extend_from_slice(&batch.bytes()[..HEADER_LEN]);
+        // The header belongs to no transaction any more, so it does not keep the marker in the log.
+        let mut attributes = header.attributes & !(CODEC_MASK | TRANSACTIONAL_BIT | DATED_BIT);
+        let mut base_timestamp = -1;
+        if header.is_control() {
+            // Some clients fail on a control batch without a record.
+            attributes = 0;
+            put_field(out, PRODUCER_ID_AT, ProducerStamp::NONE.id.to_be_bytes());
+            put_field(out, PRODUCER_EPOCH_AT, ProducerStamp::NONE.epoch.to_be_bytes());
+        } else if let Ok(Some((_, last))) = numbers(batch) {
+            attributes |= LAST_NUMBER_BIT;
+            base_timestamp = last.cast_signed();
+        }
+        put_field(out, ATTRIBUTES_AT, attributes.to_be_bytes());
+        put_field(out, BASE_TIMESTAMP_AT, base_timestamp.to_be_bytes());
+        put_field(out, RECORDS_COUNT_AT, 0_u32.to_be_bytes());
+        reseal(out);
+        Verdict::Changed { removed }
     }
 
     fn keeps(&self, header: &BatchHeader, record: &RecordView<'_>, key: Option<Hash>) -> bool {
         let offset = record.offset;
-        if offset >= self.known_to || offset == self.last_of_all {
+        if offset >= self.known_to {
             return true;
         }
         // Without a key it has no successor: it is from before the topic was compacted.
@@ -178,13 +285,13 @@ impl Judge<'_> {
     }
 
     fn keeps_header(&self, header: &BatchHeader) -> bool {
-        let is_last_of_all = header.last_offset() == self.last_of_all;
         let id = header.producer_id;
-        is_last_of_all || id >= 0 && self.producers.get(&id).is_none_or(|last| *last <= header.base_offset)
+        let is_last_of_producer = || self.producers.get(&id).is_none_or(|last| *last <= header.base_offset);
+        header.end_offset() == self.known_to || id >= 0 && !header.is_control() && is_last_of_producer()
     }
 }
 
-/// From when on the tombstones of a batch may go, if that was decided.
+/// From when on the tombstones of a batch, or the marker that it holds, may go, if that was decided.
 fn date_of(header: &BatchHeader) -> Option<Timestamp> {
     (header.attributes & DATED_BIT != 0).then_some(header.base_timestamp)
 }
@@ -193,10 +300,10 @@ fn is_tombstone(record: &RecordView<'_>) -> bool {
     record.key.is_some() && record.value.is_none()
 }
 
-/// Whether a record is one whose headers may say how far its producer has come.
-fn may_be_last_word(header: &BatchHeader, record: &RecordView<'_>) -> bool {
-    let has_both = record.headers.count > 0 && record.key.is_some();
-    header.producer_id >= 0 && record.offset == header.last_offset() && has_both
+/// Returns whether a batch has a tombstone. One that this build cannot read may have.
+fn has_tombstone(batch: &BatchView<'_>) -> bool {
+    let Ok(bytes) = judgeable(batch) else { return true };
+    BatchView::parse(&bytes).is_ok_and(|batch| batch.records().flatten().any(|record| is_tombstone(&record)))
 }
 
 /// What stays of a batch.
@@ -205,8 +312,6 @@ struct Kept {
     latest: Timestamp,
     /// A tombstone among it has no date.
     has_undated: bool,
-    /// A record has lost its value.
-    has_less: bool,
 }
 
 impl Kept {
@@ -218,35 +323,13 @@ impl Kept {
 
     /// Makes the header right again.
     fn seal(&self, header: &BatchHeader, out: &mut [u8]) {
-        let length = i32::try_from(out.len() - LENGTH_EXCLUDES).expect("a batch is far from 2 GiB");
-        put_field(out, BATCH_LENGTH_AT, length.to_be_bytes());
         put_field(out, RECORDS_COUNT_AT, self.count.to_be_bytes());
         // All records of the other kind have it for their own.
-        if header.timestamp_type() == TimestampType::CreateTime && self.count > 0 {
+        if header.timestamp_type() == TimestampType::CreateTime {
             put_field(out, MAX_TIMESTAMP_AT, self.latest.0.to_be_bytes());
         }
-        let crc = crc_of(out);
-        put_field(out, CRC_AT, crc.to_be_bytes());
+        reseal(out);
     }
-}
-
-/// Writes a record again without its value.
-fn take_value(out: &mut Vec<u8>, record: &[u8]) -> Result<(), Unreadable> {
-    let mut reader = Reader::new(record);
-    let length = reader.i32().ok_or(Unreadable)?;
-    let body = reader.take(length).ok_or(Unreadable)?;
-    let mut rest = Reader::new(body);
-    (rest.byte().is_some() && rest.i64().is_some() && rest.i32().is_some()).then_some(()).ok_or(Unreadable)?;
-    let key = rest.i32().ok_or(Unreadable)?;
-    rest.take(key).ok_or(Unreadable)?;
-    let before = &body[..body.len() - rest.rest().len()];
-    let value = rest.i32().ok_or(Unreadable)?;
-    rest.take(value).ok_or(Unreadable)?;
-    put_varint(out, (before.len() + varint::len(-1) + rest.rest().len()) as i64);
-    out.extend_from_slice(before);
-    put_varint(out, -1);
-    out.extend_from_slice(rest.rest());
-    Ok(())
 }
 
 /// Gives a batch its date: the base from which its records count their timestamps. Those stay what they were.
@@ -386,7 +469,7 @@ impl Output {
             self.write()?;
         }
         let State { index, position, tombstones_go, has_producers } = self.state;
-        let compacted = Some(Compacted { end_offset, clean_to, tombstones_go, has_producers });
+        let compacted = Some(Compacted { end_offset, clean_to, tombstones_go, has_producers, may_have_stubs: false });
         let header = Header { bytes: position, compacted, ..self.header };
         let mut page = header.encode();
         page.resize(FIRST_FRAME as usize, 0);
@@ -406,9 +489,7 @@ impl State {
         self.index.note(index_frame(position, end, Span::of(batch)));
         self.position = end;
         // A batch keeps its date when its tombstones have gone.
-        let goes = |record: &RecordView<'_>| is_tombstone(record) && !may_be_last_word(header, record);
-        let has_tombstones = || batch.records().flatten().any(|record| goes(&record));
-        if let Some(date) = date_of(header).filter(|_| has_tombstones()) {
+        if let Some(date) = date_of(header).filter(|_| header.is_control() || has_tombstone(batch)) {
             self.tombstones_go = self.tombstones_go.min(date);
         }
         self.has_producers |= header.producer_id >= 0;
@@ -420,7 +501,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::batch::header::{BASE_SEQUENCE_AT, PRODUCER_EPOCH_AT, PRODUCER_ID_AT};
+    use crate::batch::header::{BASE_SEQUENCE_AT, CRC_AT, crc_of};
     use crate::batch::{BatchBuilder, patch};
     use crate::record::Record;
 
@@ -456,18 +537,19 @@ mod tests {
     struct Case {
         last: OffsetMap,
         producers: HashMap<i64, Offset>,
+        uncommitted: Uncommitted,
     }
 
     impl Case {
         fn new(superseded: &[u8], producers: &[(i64, Offset)]) -> Self {
             let mut last = OffsetMap::new(256, usize::MAX, [1, 2]);
             superseded.iter().for_each(|key| assert!(last.note(last.hash(&[*key]), BASE + 5_000)));
-            Self { last, producers: producers.iter().copied().collect() }
+            Self { last, producers: producers.iter().copied().collect(), uncommitted: Uncommitted::default() }
         }
 
         fn judge(&self, date: Option<Timestamp>) -> Judge<'_> {
-            let (last, producers) = (&self.last, &self.producers);
-            Judge { last, known_to: BASE + 10_000, producers, now: NOW, date, last_of_all: Offset::MAX }
+            let Self { last, producers, uncommitted } = self;
+            Judge { last, known_to: BASE + 10_000, producers, uncommitted, now: NOW, date }
         }
     }
 
@@ -544,7 +626,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_behind_what_is_known_stays_and_so_does_the_last_record_of_all() {
+    fn records_beyond_the_offset_map_stay_and_so_does_the_header_of_its_last_batch() {
         let bytes = batch_of(&[(1, Some(vec![1]), 0), (1, None, 0), (1, Some(vec![2]), 0)], 0, -1);
         let case = Case::new(&[1], &[]);
         let judge = Judge { known_to: BASE + 1, ..case.judge(Some(NOW)) };
@@ -552,14 +634,15 @@ mod tests {
         assert_eq!(verdict, Verdict::Changed { removed: 1 });
         assert_eq!(records(&out).len(), 2);
         assert_eq!(date_of(&BatchHeader::parse(&out).expect("sane")), None, "its tombstone is not known either");
-        let judge = Judge { last_of_all: BASE + 2, ..case.judge(None) };
-        assert_eq!(records(&judged(&judge, &bytes).1), [(BASE + 2, 1, Some(vec![2]), 0)]);
+        let (verdict, out) = judged(&Judge { known_to: BASE + 3, ..case.judge(None) }, &bytes);
+        assert_eq!((verdict, records(&out).len()), (Verdict::Changed { removed: 3 }, 0));
+        assert_eq!(BatchHeader::parse(&out).expect("sane").end_offset(), BASE + 3);
     }
 
     #[test]
-    fn the_last_batch_of_a_producer_stays_as_a_header_with_its_last_word() {
+    fn the_last_batch_of_a_producer_stays_as_an_empty_header() {
         let plain = batch_of(&[(1, Some(vec![1]), 0), (1, None, 0)], 0, 42);
-        let worded = batch_of(&[(1, Some(vec![1]), 0), (1, Some(vec![2]), 0)], 0, 42);
+        let with_headers = batch_of(&[(1, Some(vec![1]), 0), (1, Some(vec![2]), 0)], 0, 42);
         let last = Case::new(&[1], &[(42, BASE)]);
         let (verdict, out) = judged(&last.judge(None), &plain);
         assert_eq!((verdict, records(&out).len()), (Verdict::Changed { removed: 2 }, 0));
@@ -568,16 +651,11 @@ mod tests {
         assert_eq!((header.last_offset(), header.max_timestamp), (BASE + 1, NOW));
         assert_eq!(judged(&last.judge(None), &out).0, Verdict::Same, "as long as there is no later one");
 
-        let (verdict, word) = judged(&last.judge(None), &worded);
-        assert_eq!(verdict, Verdict::Changed { removed: 1 });
-        assert_eq!(records(&word), [(BASE + 1, 1, None, 0)], "without the value, which a tombstone may have deleted");
-        let view = BatchView::parse(&word).expect("a batch");
-        let headers = view.records().next().expect("one").expect("well-formed").to_owned_record().headers;
-        assert_eq!(headers, [("h".to_owned(), Some(b"x".to_vec()))]);
-        assert_eq!(judged(&last.judge(None), &word).0, Verdict::Same);
+        let (verdict, emptied) = judged(&last.judge(None), &with_headers);
+        assert_eq!((verdict, records(&emptied).len()), (Verdict::Changed { removed: 2 }, 0));
 
         let later = Case::new(&[1], &[(42, BASE + 100)]);
-        for (batch, removed) in [(&plain, 2), (&worded, 2), (&out, 0), (&word, 1)] {
+        for (batch, removed) in [(&plain, 2), (&with_headers, 2), (&out, 0), (&emptied, 0)] {
             assert_eq!(judged(&later.judge(None), batch).0, Verdict::Gone { removed });
         }
     }
@@ -592,9 +670,38 @@ mod tests {
     }
 
     #[test]
+    #[cfg(feature = "compression")]
+    fn a_rewritten_batch_keeps_its_codec_and_its_tombstone_expires() {
+        use crate::batch::compression::packed::{CODECS, pack};
+
+        let mut sent: Vec<Sent> = (0..100).map(|key| (key, Some(b"0123456789".repeat(80)), 0)).collect();
+        sent.push((100, None, 0));
+        let plain = batch_of(&sent, 0, 42);
+        let case = Case::new(&[0], &[]);
+        for codec in CODECS {
+            let (verdict, out) = judged(&case.judge(Some(NOW)), &pack(&plain, codec));
+            assert_eq!(verdict, Verdict::Changed { removed: 1 }, "{codec}");
+            let batch = BatchView::parse(&out).expect("a batch");
+            batch.verify().expect("its checksum holds");
+            assert_eq!(batch.header().compression(), codec);
+            assert!(out.len() < plain.len() / 10, "{codec}: {} of {} bytes", out.len(), plain.len());
+            assert_eq!(records(&judgeable(&batch).expect("readable")), records(&plain)[1..], "{codec}");
+            assert!(has_tombstone(&batch), "{codec}: the segment would not note its date");
+
+            let (verdict, out) = judged(&case.judge(None), &out);
+            assert_eq!(verdict, Verdict::Changed { removed: 1 }, "{codec}");
+            assert!(!has_tombstone(&BatchView::parse(&out).expect("a batch")), "{codec}");
+
+            // As in Kafka, an empty batch is not compressed.
+            let (_, out) = judged(&case.judge(None), &pack(&batch_of(&sent[..1], 0, 42), codec));
+            assert_eq!(BatchHeader::parse(&out).map(|header| header.compression()), Ok(Compression::None));
+        }
+    }
+
+    #[test]
     fn a_batch_that_cannot_be_judged_is_not() {
         let case = Case::new(&[1], &[]);
-        for attributes in [1, 2, 3, 4, 1 << 4, 1 << 5] {
+        for attributes in [1, 2, 3, 4] {
             let bytes = batch_of(&[(1, Some(vec![1]), 0)], attributes, -1);
             let batch = BatchView::parse(&bytes).expect("a batch");
             let judged = case.judge(None).judge(&batch, &mut Scratch::default());

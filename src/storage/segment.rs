@@ -73,6 +73,9 @@ pub(crate) struct Compacted {
     pub(crate) tombstones_go: Timestamp,
     /// Whether batches with a producer id are in it.
     pub(crate) has_producers: bool,
+    /// Whether it may hold stubs: superseded records without their value, which an earlier release left in the last batch
+    /// of a producer. Readers take them for tombstones.
+    pub(crate) may_have_stubs: bool,
 }
 
 /// No tombstone has a date.
@@ -149,7 +152,8 @@ impl Header {
 
 impl Compacted {
     fn encode(&self, bytes: &mut [u8]) {
-        bytes[68..72].copy_from_slice(&u32::from(self.has_producers).to_le_bytes());
+        let flags = u32::from(self.has_producers) | u32::from(self.has_producers && !self.may_have_stubs) << 1;
+        bytes[68..72].copy_from_slice(&flags.to_le_bytes());
         bytes[72..80].copy_from_slice(&self.end_offset.to_le_bytes());
         bytes[80..88].copy_from_slice(&self.clean_to.to_le_bytes());
         bytes[88..96].copy_from_slice(&self.tombstones_go.0.to_le_bytes());
@@ -166,6 +170,7 @@ impl Compacted {
             clean_to: number(bytes, 80),
             tombstones_go: Timestamp(number(bytes, 88).cast_signed()),
             has_producers: small(bytes, 68) & 1 != 0,
+            may_have_stubs: small(bytes, 68) & 0b11 == 1,
         })
     }
 }

@@ -24,13 +24,17 @@ struct Directory {
 
 impl Directory {
     fn golden() -> Self {
+        Self::copy_of(&golden_home())
+    }
+
+    fn copy_of(home: &Path) -> Self {
         let this = Self { what: "the golden directory", temp: tempfile::tempdir().expect("a temporary directory") };
-        let sizes = fs::read_to_string(golden_home().join("sizes")).expect("tests/data/compacted-v2 is there");
+        let sizes = fs::read_to_string(home.join("sizes")).expect("the golden directory is there");
         for line in sizes.lines() {
             let (size, name) = line.split_once(' ').expect("a size and a name");
             let to = this.path().join(name);
             fs::create_dir_all(to.parent().expect("within the directory")).expect("made");
-            let mut bytes = fs::read(golden_home().join(name)).expect("a golden file");
+            let mut bytes = fs::read(home.join(name)).expect("a golden file");
             bytes.resize(size.parse().expect("a size"), 0);
             fs::write(to, bytes).expect("copied");
         }
@@ -201,6 +205,50 @@ fn a_file_that_was_to_replace_others_and_is_not_whole_replaces_none() {
     let mut consumer = broker.topic("state").open().expect("opens").consumer(Start::Earliest).build().expect("built");
     let refusal = consumer.poll(Duration::ZERO).map(drop).expect_err("F-22: it is damaged");
     assert!(refusal.is_damaged(), "F-22: {refusal}");
+}
+
+/// `tests/data/compacted-v2-stubs` was written by the release that left stubs. Three idempotent librdkafka producers sent
+/// one batch each, with a header on every record: `ann=v1, bob=v1`, then `ann=v2, bob=v2`, then `cy=v1` and its tombstone.
+/// Compaction turned `bob=v1` into a stub.
+#[test]
+fn the_first_compaction_removes_the_stubs_of_an_earlier_release_and_keeps_real_tombstones() {
+    // F-22
+    let directory = Directory::copy_of(&golden_home().with_file_name("compacted-v2-stubs"));
+    let flags = || Header::read(&first_segment(&directory.path())).compacted.expect("F-22: it is compacted").flags;
+    assert_eq!(flags(), 0b01, "F-22");
+    let broker = directory.open();
+    let topic = broker.topic("users").open().expect("opens");
+    assert_eq!(broker.housekeep().expect("compacted").records_compacted, 1);
+    let (mut consumer, mut read) = (topic.consumer(Start::Earliest).build().expect("built"), Vec::new());
+    while let Some(batch) = consumer.poll(Duration::ZERO).expect("readable") {
+        read.extend(batch.iter().map(|record| (record.offset(), record.is_tombstone())));
+    }
+    assert_eq!(read, [(2, false), (3, false), (5, true)]);
+    assert_eq!(flags(), 0b11, "F-22");
+    assert_eq!(broker.housekeep().expect("compacted").segments_compacted, 0, "it is done once");
+}
+
+#[test]
+fn an_emptied_batch_of_a_named_producer_holds_its_last_number() {
+    // F-22
+    let (temp, clock) = (tempfile::tempdir().expect("a temporary directory"), Clock::manual(NOW));
+    let broker = open(temp.path(), clock.clone());
+    let topic = broker.topic("state").segment_bytes(SEGMENT_BYTES).cleanup_policy(CleanupPolicy::Compact);
+    let topic = topic.create().expect("created");
+    let mut named = topic.producer_builder().build_idempotent("loader").expect("a producer");
+    named.send(77, Record::new("old").key("k")).expect("sent");
+    topic.producer().expect("a producer").send(Record::new("new").key("k")).expect("sent");
+    clock.advance(topic.config().segment_age);
+    broker.housekeep().expect("compacted");
+    let (_, emptied) = batches(&first_segment(temp.path())).remove(0);
+    assert_eq!((emptied.attributes, emptied.base_timestamp, emptied.records.len()), (1 << 14, 77, 0), "F-22");
+}
+
+/// Reads the compacted segment at offset 0 of the only partition that has one.
+fn first_segment(data: &Path) -> Vec<u8> {
+    let partitions = fs::read_dir(data.join("topics")).expect("topics").map(|entry| entry.expect("one").path());
+    let mut segments = partitions.filter_map(|partition| fs::read(partition.join(segment(0))).ok());
+    segments.find(|file| Header::read(file).compacted.is_some()).expect("a compacted segment")
 }
 
 fn golden_home() -> PathBuf {

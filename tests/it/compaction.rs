@@ -2,6 +2,9 @@
 //! key and is gone, a key that was deleted and is back, a reader that stands still before offsets that are not there
 //! any more, and damage that passes for compaction.
 
+mod deadlines;
+mod transactions;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -386,8 +389,8 @@ fn a_reader_comes_to_the_end_of_what_it_may_see_also_where_a_gap_is_there() {
         .expect("one crash in many does that");
     housekeep(&broker);
     housekeep(&broker);
-    assert_eq!(offsets(&read(&topic)), [1, 2, 3, 4, 5], "the log's last record stays, whatever it is");
-    // With another behind it that is not on the disk it goes.
+    assert_eq!(offsets(&read(&topic)), [1, 2, 3, 4], "the tombstone has expired");
+    // The next record is not on the disk.
     crate::support::quick(&topic).send(bulk("e")).expect("sent");
     housekeep(&broker);
     assert_eq!(offsets(&read(&topic)), [1, 2, 3, 4, 6]);
@@ -750,6 +753,61 @@ fn a_producer_is_known_by_its_last_batch_also_where_its_records_are_gone() {
 }
 
 #[test]
+fn the_superseded_last_record_of_an_idempotent_producer_is_removed_whole() {
+    let fs = machine();
+    let broker = clocked(&fs).1.open().expect("opens");
+    let topic = eager_topic(&broker);
+    // All of the first producer's batch is superseded, and the last record of the second one's.
+    for (name, keys) in [("first", ["ann", "bob"]), ("second", ["cy", "bob"]), ("third", ["ann", "bob"])] {
+        let mut named = topic.producer_builder().build_idempotent(name).expect("a producer");
+        let records = [7, 9].into_iter().zip(keys).map(|(number, key)| (number, Record::new(name).key(key)));
+        named.send_batch(&records.collect::<Vec<_>>()).expect("sent");
+    }
+    roll(&topic);
+    let mut expected = read(&topic);
+    expected.retain(|record| ![0, 1, 3].contains(&record.0));
+    housekeep(&broker);
+    assert_eq!(read(&topic), expected);
+    for fs in [fs.kill(), fs.crash(0)] {
+        let broker = clocked(&fs).1.open().expect("opens");
+        for name in ["first", "second", "third"] {
+            let named = eager_topic(&broker).producer_builder().build_idempotent(name).expect("a producer");
+            assert_eq!(named.last_sequence(0).expect("asked"), Some(9), "{name}");
+        }
+    }
+}
+
+#[test]
+fn a_deleted_key_does_not_come_back_when_retention_overtakes_a_compaction() {
+    let fs = machine();
+    let (clock, builder) = clocked(&fs);
+    let broker = builder.open().expect("opens");
+    let topic = eager_topic(&broker);
+    let mut producer = topic.producer().expect("a producer");
+    // Four large records fill a segment. The first two segments shrink, and are merged. The third does not fit in.
+    for keys in [["a", "a", "a", "a"], ["b", "b", "deleted", "b"], ["c", "d", "e", "f"]] {
+        for key in keys {
+            producer.send(Record::new(&[0; 15_000]).key(key)).expect("sent");
+        }
+    }
+    producer.send(Record::tombstone("deleted")).expect("sent");
+    producer.send(Record::new(&[0; 15_000]).key("g")).expect("sent");
+    let gate = Gate::hold(&fs, OpKind::SyncData, |path| path.to_string_lossy().ends_with(".cleaned"));
+    let clone = broker.clone();
+    let compaction = std::thread::spawn(move || clone.housekeep());
+    gate.until_somebody_waits();
+    topic.delete_records_before(0, 4).expect("deleted");
+    gate.open();
+    joined("the compaction", compaction).expect("kept");
+    for _ in 0..2 {
+        clock.advance(HOUR);
+        housekeep(&broker);
+        assert!(!state(&read(&topic)).contains_key(&b"deleted"[..]));
+    }
+    assert_eq!(offsets(&read(&topic)), [7, 8, 9, 10, 11, 13]);
+}
+
+#[test]
 fn a_compacted_topic_that_has_filled_the_disk_or_spent_the_budget_makes_room_again() {
     let fs = machine();
     let builders = [builder_on(&fs).disk_budget(6 * SMALL), builder_on(&fs).min_free_bytes(2 * SMALL)];
@@ -769,7 +827,7 @@ fn a_compacted_topic_that_has_filled_the_disk_or_spent_the_budget_makes_room_aga
 }
 
 #[test]
-fn a_topic_that_ends_in_a_tombstone_comes_to_rest_and_loses_it_when_there_is_more() {
+fn a_topic_that_ends_in_a_tombstone_loses_it_and_keeps_its_end_offset() {
     let fs = machine();
     let (clock, builder) = clocked(&fs);
     let broker = builder.open().expect("a broker");
@@ -782,7 +840,9 @@ fn a_topic_that_ends_in_a_tombstone_comes_to_rest_and_loses_it_when_there_is_mor
         clock.advance(8 * 24 * HOUR);
         broker.housekeep().expect("kept");
     }
-    assert_eq!(offsets(&read(&topic)), [1], "the log's last record stays");
+    let mut consumer = reader(&topic);
+    assert!(consumer.poll(Duration::ZERO).expect("a poll").is_none());
+    assert_eq!((consumer.position(&partition_of("t", 0)), consumer.lag()), (Some(2), 0));
     let before = fs.operations();
     assert_eq!(broker.housekeep().expect("kept"), Housekept::default());
     assert_eq!(fs.operations(), before, "it writes although there is nothing to do");
