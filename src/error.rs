@@ -631,7 +631,7 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
 }
 
 /// EMFILE and ENFILE: the process or the system has no file descriptor left at this moment.
-fn is_too_many_files(error: &io::Error) -> bool {
+pub(crate) fn is_too_many_files(error: &io::Error) -> bool {
     const ENFILE: i32 = 23;
     const EMFILE: i32 = 24;
     cfg!(unix) && matches!(error.raw_os_error(), Some(ENFILE | EMFILE))

@@ -4,6 +4,7 @@
 //! them leads the next. It first lets those catch up who were served just now and are about to come again: else they
 //! would fall into two parties that take turns, each waiting for the other's sync. A failed sync fences the log: the kernel may have dropped what it could not write and report
 //! success the next time, so nothing is retried and nothing more is acked (PostgreSQL learnt this in 2018).
+//! `sync_retry` has the two exceptions.
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,6 +15,7 @@ use crate::alert::Alert;
 use crate::error::{Error, Result};
 use crate::log::Log;
 use crate::log::fence::Fence;
+use crate::log::sync_retry::{self, SyncRetry};
 use crate::ring::Notify;
 use crate::storage::checkpoint::{Checkpoint, Control, Left, RecoveryPoint};
 use crate::storage::name::CONTROL;
@@ -34,6 +36,7 @@ const GATHERING_MAX: Duration = Duration::from_micros(500);
 pub(crate) struct Flush {
     durable: AtomicU64,
     fence: OnceLock<Fence>,
+    retry: SyncRetry,
     /// Guards who leads and what is to be synced; never held during I/O.
     state: Mutex<State>,
     /// For threads that follow.
@@ -113,6 +116,7 @@ impl Flush {
         Self {
             durable: AtomicU64::new(durable.offset),
             fence: OnceLock::new(),
+            retry: SyncRetry::default(),
             state: Mutex::new(State::default()),
             led: Condvar::new(),
             synced: Notify::awaited(),
@@ -143,6 +147,20 @@ impl Flush {
     /// Why nothing is taken any more, if so.
     pub(crate) fn fence(&self) -> Option<&Fence> {
         self.fence.get()
+    }
+
+    /// Returns the sync failures that did not fence the log.
+    pub(crate) fn retry(&self) -> &SyncRetry {
+        &self.retry
+    }
+
+    /// Makes the whole log durable if a sync has run out of space. The appender calls it before each append.
+    pub(crate) fn resume_after_full_disk(&self, log: &Log) -> Result<()> {
+        if self.retry.must_rewrite() {
+            self.lead_until(log, |_| self.durable() >= log.end() && !self.retry.is_failing())?;
+            self.retry.resume();
+        }
+        Ok(())
     }
 
     /// How many syncs somebody has waited for.
@@ -274,15 +292,16 @@ impl Flush {
             // Release: as below.
             self.durable.store(end, Ordering::Release);
         }
-        if let Err(error) = sync(log, &segments, has_new_name) {
+        if let Err(error) = self.sync_or_rewrite(log, &segments, has_new_name) {
             if seeded_bug!("sync_retried") {
                 return Err(Error::io("sync", &log.spec.dir, error));
             }
-            return Err(self.fence_off(log, error));
+            return Err(self.sync_failed(log, &segments, has_new_name, error));
         }
         if let Err(error) = self.settle(log, end, &segments) {
-            return Err(self.fence_off(log, error));
+            return Err(self.sync_failed(log, &segments, has_new_name, error));
         }
+        self.retry.note_success();
         // Release: pairs with the Acquire in `durable`.
         self.durable.store(end, Ordering::Release);
         let retired = self.retire(&segments);
@@ -293,6 +312,26 @@ impl Flush {
             self.checkpoint(log, end, &segments, !retired.is_empty());
         }
         Ok(())
+    }
+
+    fn sync_or_rewrite(&self, log: &Log, segments: &[Arc<Segment>], has_new_name: bool) -> io::Result<()> {
+        if !self.retry.must_rewrite() || seeded_bug!("full_sync_not_rewritten") {
+            return sync(log, segments, has_new_name);
+        }
+        segments.iter().for_each(|segment| segment.doubt());
+        sync(log, segments, has_new_name)?;
+        segments.iter().try_for_each(|segment| sync_retry::verify(segment, self.durable()))
+    }
+
+    /// Fences the log, unless the sync may be tried again.
+    fn sync_failed(&self, log: &Log, segments: &[Arc<Segment>], has_new_name: bool, error: io::Error) -> Error {
+        if !SyncRetry::allows(&error, segments) {
+            return self.fence_off(log, error);
+        }
+        self.state.lock().has_new_name |= has_new_name;
+        let error = log.space_error("sync", &log.spec.dir, error, 0);
+        self.retry.note_failure(error.clone());
+        error
     }
 
     /// The log was found as a dead process left it: all of it is in the page cache, and nobody knows what of it is on

@@ -13,6 +13,7 @@ pub(crate) mod fence;
 #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "other hosts come with the network"))]
 pub(crate) mod suspects;
 pub(crate) mod segments;
+pub(crate) mod sync_retry;
 pub(crate) mod flush;
 pub(crate) mod writer;
 #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "other hosts come with the network"))]
@@ -28,6 +29,7 @@ use std::fmt;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use crate::alert::Alerts;
 use crate::batch::BatchError;
@@ -53,6 +55,9 @@ use crate::time::{Clock, Deadline};
 use crate::types::{Offset, PartitionId, Timestamp, TopicId, TopicPartition};
 
 pub(crate) use cursor::{Cursor, Fetched};
+
+/// The time after which the flush thread repeats a sync that lacked space or a file descriptor.
+const SYNC_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a log is made of and how it behaves.
 #[derive(Clone, Debug)]
@@ -190,7 +195,7 @@ impl Log {
             if log.spec.fs.allows_threads() {
                 log.request_flush();
             } else {
-                log.sync_here(log.end())?;
+                log.sync_here(log.end()).or_else(|error| if error.is_full() { Ok(()) } else { Err(error) })?;
             }
         }
         Ok((log, writer))
@@ -589,7 +594,11 @@ impl Log {
 
     /// Has the disk catch up after the flush interval.
     pub(crate) fn schedule_flush(self: &Arc<Self>) {
-        if let Some(interval) = self.spec.settings.flush_interval()
+        self.schedule_flush_after(self.spec.settings.flush_interval());
+    }
+
+    fn schedule_flush_after(self: &Arc<Self>, interval: Option<Duration>) {
+        if let Some(interval) = interval
             && self.spec.fs.allows_threads()
             && self.flush.schedule()
         {
@@ -604,6 +613,9 @@ impl Log {
     fn flush_behind(self: &Arc<Self>, why: Why) {
         self.flush.begin_background(why);
         let _ = self.flush.reach(self, self.end());
+        if self.flush.retry().is_failing() && self.fence().is_none() && self.flush.durable() < self.end() {
+            self.schedule_flush_after(Some(SYNC_RETRY_INTERVAL));
+        }
     }
 
     /// Has pages and segments made ready, where there are threads.

@@ -77,6 +77,7 @@ impl LogWriter {
             return Err(fence.error(self.log.partition()));
         }
         self.mark_open()?;
+        self.log.flush.resume_after_full_disk(&self.log)?;
         if self.seems_old(max_timestamp) && self.is_old(self.log.spec.clock.now()) {
             self.roll(bytes.len())?;
         }
@@ -88,7 +89,7 @@ impl LogWriter {
         let Self { log, current, .. } = self;
         let current = current.as_mut().expect("there is room");
         if let Err(error) = current.append(bytes, span, pace) {
-            return Err(log.flush.fence_off(log, error));
+            return Err(write_failed(log, current, bytes.len(), error));
         }
         if current.wants_pages(pace, bytes.len()) {
             log.prepare_soon();
@@ -198,11 +199,13 @@ impl LogWriter {
         // Sealed before the next one has its name: a process that dies between the two leaves a log that ends in a
         // sealed segment, and not one that looks as if frames were missing. Should the name fail, the next append
         // tries again.
-        if let Some(mut current) = self.current.take()
+        if let Some(current) = &mut self.current
             && let Err(error) = current.seal()
         {
-            return Err(log.flush.fence_off(log, error));
+            log.segments.give_back(spare);
+            return Err(write_failed(log, current, 0, error));
         }
+        self.current = None;
         let next = SegmentWriter::create(&**fs, spare, header).map_err(|(spare, error)| {
             log.segments.give_back(spare);
             failed(error)
@@ -236,7 +239,18 @@ impl LogWriter {
 /// There are no leaders to count yet.
 const EPOCH: LeaderEpoch = 0;
 
+/// Handles a failed write of a batch of `len` bytes. Where allocation reserves nothing, a full disk shows here, and the
+/// write is undone. Any other failure fences the log.
+fn write_failed(log: &Log, current: &mut SegmentWriter, len: usize, error: io::Error) -> Error {
+    if !is_full(&error) || current.segment().reserves_blocks() {
+        return log.flush.fence_off(log, error);
+    }
+    current.undo_write(len);
+    log.space_error("write", current.segment().path(), error, len as u64)
+}
+
 fn reserve(log: &Log, current: &mut SegmentWriter, len: usize) -> Result<()> {
+    current.clear_residue().map_err(|e| log.space_error("zero", current.segment().path(), e, len as u64))?;
     let Some(more) = current.lacks(len) else { return Ok(()) };
     let _taken = log.check_space(more.end - more.start)?;
     let path = current.segment().path().to_path_buf();

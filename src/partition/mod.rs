@@ -92,6 +92,8 @@ struct Shared {
 /// A task's wait for an offset to reach the disk.
 pub(crate) struct UntilDurable {
     waiting: Waiting<Synced>,
+    /// The number of retriable sync failures that are no news to this task.
+    failures_seen: u64,
 }
 
 /// Leads to the news of a log's durable end.
@@ -107,7 +109,7 @@ impl Deref for Synced {
 
 impl UntilDurable {
     pub(crate) fn new(log: &Arc<Log>) -> Self {
-        Self { waiting: Waiting::new(Synced(Arc::clone(log))) }
+        Self { waiting: Waiting::new(Synced(Arc::clone(log))), failures_seen: log.flush().retry().failures() }
     }
 
     /// Ready once everything below `end` is on the disk, or never will be. Has the flush thread see to it.
@@ -119,7 +121,7 @@ impl UntilDurable {
         let mut ask = || match log.fence() {
             _ if log.durable_end() >= end => Some(Ok(())),
             Some(fence) => Some(Err(fence.error(log.partition()))),
-            None => None,
+            None => log.flush().retry().failure_since(&mut self.failures_seen).map(Err),
         };
         if let Poll::Ready(answer) = self.waiting.poll_ready(cx, &mut ask) {
             return Poll::Ready(answer);

@@ -2,7 +2,7 @@
 //!
 //! Two faces of one file: [`Segment`] is shared and read through the map; [`SegmentWriter`] is the appender's alone.
 //! Small batches are stored through the map, large ones written with `write_at`, both into the one page cache; where
-//! the platform has no such thing, everything is written and nothing stored.
+//! the platform has no such thing, or a store could meet a full disk, everything is written and nothing stored.
 
 use std::io;
 use std::ops::Range;
@@ -239,7 +239,9 @@ impl Spare {
     /// Has every block written once, so that a later sync has no metadata to carry. It costs the disk as much as the
     /// data will: worth it where every append waits for a sync, not where they stream.
     pub(crate) fn warm(&self, fs: &dyn Fs) -> io::Result<()> {
-        warm(&*self.file, &self.map, 0..self.map.len())?;
+        if self.file.mapped_write_unit().is_some() {
+            warm(&*self.file, &self.map, 0..self.map.len())?;
+        }
         // The directory too: a name that is durable early makes the first sync of the segment a plain one.
         fs.sync_dir(parent(&self.path))
     }
@@ -537,6 +539,11 @@ impl Segment {
         file.sync_data()
     }
 
+    /// Returns whether the file is open for writing and its allocated blocks cannot run out of space.
+    pub(crate) fn reserves_blocks(&self) -> bool {
+        self.file.lock().clone().is_some_and(|file| file.mapped_write_unit().is_some())
+    }
+
     /// Has the next sync write what is committed by now once more: a process that died may have had a failed sync,
     /// after which the kernel takes for written what is not.
     pub(crate) fn doubt(&self) {
@@ -616,8 +623,10 @@ pub(crate) struct SegmentWriter {
     segment: Arc<Segment>,
     file: Arc<dyn File>,
     map: MapWriter,
-    /// Whether stores through the map may be mixed with writes.
-    stores: bool,
+    /// The file's [`mapped_write_unit`](File::mapped_write_unit); `None` if nothing may be stored through the map.
+    store_unit: Option<u64>,
+    /// The end of what a failed write may have left behind the last frame.
+    residue_end: Option<u64>,
     /// Head and batch, to be written in one.
     scratch: Vec<u8>,
     position: u64,
@@ -657,12 +666,13 @@ impl SegmentWriter {
             header.base_offset,
             Some(Index::default()),
         ));
-        let stores = fs.has_unified_cache();
+        let store_unit = store_unit(fs, &*file);
         Ok(Self {
             segment,
             file,
             map: writer,
-            stores,
+            store_unit,
+            residue_end: None,
             scratch: Vec::new(),
             position: FIRST_FRAME,
             allocated,
@@ -678,12 +688,14 @@ impl SegmentWriter {
         writer.commit(position);
         let path = FileName::Segment(header.base_offset).path(dir);
         let segment = Arc::new(Segment::new(header, path, map, Some(Arc::clone(&file)), end_offset, None));
+        let store_unit = store_unit(fs, &*file);
         // Blocks behind the tail may be there or not: `reserve` asks again, which costs little where they are.
         Ok(Self {
             segment,
             file,
             map: writer,
-            stores: fs.has_unified_cache(),
+            store_unit,
+            residue_end: None,
             scratch: Vec::new(),
             position,
             allocated: position,
@@ -712,7 +724,7 @@ impl SegmentWriter {
             Pace::Stream => AHEAD,
             Pace::Synced => AHEAD_SYNCED,
         };
-        if !self.stores || self.position + ahead / 2 < self.wanted || self.wanted == self.allocated {
+        if self.store_unit.is_none() || self.position + ahead / 2 < self.wanted || self.wanted == self.allocated {
             return false;
         }
         self.wanted = (self.position + ahead).min(self.allocated);
@@ -758,7 +770,7 @@ impl SegmentWriter {
         let head = Head::new(place, Kind::Batch, len, batch);
         let end = head.end(self.position);
         assert!(end <= self.allocated, "a frame to {end} where blocks end at {}", self.allocated);
-        if self.stores && pace == Pace::Stream && batch.len() < WRITE_FROM {
+        if pace == Pace::Stream && batch.len() < WRITE_FROM && self.can_store(end) {
             self.map.store(self.position + HEAD_LEN, batch);
             self.store_head(place, head);
         } else if batch.len() > WRITE_WHOLE {
@@ -777,6 +789,28 @@ impl SegmentWriter {
         self.position = end;
         // Release: pairs with the Acquire in `Segment::end_offset`.
         self.segment.end_offset.store(span.end_offset, Ordering::Release);
+        Ok(())
+    }
+
+    /// Returns whether a store through the map that ends at `end` is safe from a full disk.
+    fn can_store(&self, end: u64) -> bool {
+        let is_whole = self.allocated == self.segment.header.bytes;
+        self.store_unit.is_some_and(|unit| is_whole || end <= self.allocated & !(unit - 1))
+    }
+
+    /// Takes back an append of `len` bytes, or a seal, that ran out of space part of the way.
+    pub(crate) fn undo_write(&mut self, len: usize) {
+        self.residue_end = Some(frame::end_of(self.position, len as u64));
+        // If this fails too, the next append repeats it.
+        let _ = self.clear_residue();
+    }
+
+    /// Zeroes what a failed write has left. It must succeed before anything else is appended.
+    pub(crate) fn clear_residue(&mut self) -> io::Result<()> {
+        if let Some(end) = self.residue_end {
+            self.file.zero(self.position..end)?;
+            self.residue_end = None;
+        }
         Ok(())
     }
 
@@ -802,6 +836,11 @@ impl SegmentWriter {
     fn write_head(&mut self, place: Place, head: Head) -> io::Result<()> {
         self.file.write_at(&head.encode(place), place.position)
     }
+}
+
+fn store_unit(fs: &dyn Fs, file: &dyn File) -> Option<u64> {
+    let unit = if seeded_bug!("stores_without_reservation") { Some(1) } else { file.mapped_write_unit() };
+    unit.filter(|_| fs.has_unified_cache())
 }
 
 /// What appends are like at the moment.

@@ -1,11 +1,13 @@
 //! Row 5: the disk is full. Every size that a disk may have, from what is there already, in small steps: an append that
 //! finds no room is refused as that and leaves nothing behind, what is there stays readable, and with room again the
-//! same session goes on. Recovery needs no room at all.
+//! same session goes on. Recovery needs no room at all. The same holds for a process that runs out of file descriptors.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use headwater::fs::simulated::Allocation;
 use headwater::fs::{Fs, Simulated};
-use headwater::{Acks, Visibility};
+use headwater::{Acks, Record, Start, Topic, Visibility};
 
 use crate::image::{self, DIR};
 use crate::model::{Loss, Model};
@@ -35,7 +37,8 @@ fn one(seed: u64, step: u64, row: &Row) -> Result<(), String> {
     let mut settings = Settings::of(&mut random);
     settings.has_group = false;
     let world = World::new(Model::new(settings.partitions, false));
-    let fs = settings.machine(random.next());
+    let allocation = [Allocation::Dense, Allocation::Sparse, Allocation::CopyOnWrite][((seed + step) % 3) as usize];
+    let fs = settings.machine(random.next()).with_allocation(allocation);
     let mut session = open(&fs, &world, &settings)?;
     if random.one_in(2) {
         // Into the first segments, so that what is met is a roll.
@@ -75,4 +78,93 @@ fn open(fs: &Simulated, world: &Arc<World>, settings: &Settings) -> Result<Sessi
 fn used(fs: &Simulated) -> u64 {
     fs.set_capacity(u64::MAX - 1);
     u64::MAX - 1 - fs.free_space(std::path::Path::new(DIR)).unwrap_or(0)
+}
+
+/// Reads the values of all partitions.
+fn values(topic: &Topic) -> Vec<Vec<u8>> {
+    let mut consumer = topic.consumer(Start::Earliest).build().expect("a consumer");
+    let mut values = Vec::new();
+    while let Some(batch) = consumer.poll(Duration::ZERO).expect("the records are readable") {
+        values.extend(batch.iter().map(|record| record.value().to_vec()));
+    }
+    values
+}
+
+#[test]
+fn recovery_takes_no_space_and_works_on_a_full_disk() {
+    for allocation in [Allocation::Sparse, Allocation::Dense] {
+        let fs = Simulated::new(1).without_write_back().with_allocation(allocation);
+        let broker = image::open(&fs).expect("a broker");
+        let topic = broker.topic("t").partitions(2).segment_bytes(128 << 10).create().expect("a topic");
+        let mut synced = topic.producer().expect("a producer");
+        let mut unsynced = topic.producer_builder().acks(Acks::Appended).build().expect("a producer");
+        for partition in 0..2 {
+            synced.send(Record::new("acked").partition(partition)).expect("synced");
+            unsynced.send(Record::new(&[7; 9000]).partition(partition)).expect("appended");
+        }
+        // The crashes keep none, all and parts of the unsynced records.
+        for (case, after) in (0..6).map(|seed| fs.crash(seed)).chain([fs.kill()]).enumerate() {
+            let before = used(&after);
+            after.set_capacity(0);
+            let broker = image::open(&after).unwrap_or_else(|error| panic!("{allocation:?} {case}: {error}"));
+            let topic = broker.topic("t").open().unwrap_or_else(|error| panic!("{allocation:?} {case}: {error}"));
+            let acked = |topic: &Topic| values(topic).iter().filter(|value| *value == b"acked").count();
+            assert_eq!(acked(&topic), 2, "{allocation:?} {case}");
+            assert!(used(&after) <= before, "{allocation:?} {case}: recovery has taken space");
+            topic.producer().expect("a producer").send(Record::new("acked")).expect("there is room again");
+            let broker = image::open(&after.crash(0)).expect("a broker");
+            assert_eq!(acked(&broker.topic("t").open().expect("the topic")), 3, "{allocation:?} {case}");
+        }
+    }
+}
+
+#[test]
+#[cfg(unix)]
+fn running_out_of_descriptors_is_retriable_and_loses_nothing() {
+    let mut refusals = 0;
+    for (limit, is_recovery) in (0..10).flat_map(|limit| [(limit, false), (limit, true)]) {
+        let mut fs = Simulated::new(limit).without_write_back();
+        let mut acked = Vec::new();
+        if is_recovery {
+            load(&fs, &mut acked, |error| panic!("{error}"));
+            fs = if limit % 2 == 0 { fs.kill() } else { fs.crash(limit) };
+        }
+        fs.set_descriptor_limit(limit);
+        // Each refusal is followed by one more descriptor, so every operation that needs one more is refused once.
+        let mut granted = limit;
+        load(&fs, &mut acked, |error| {
+            assert!(error.kind() == "io" && error.is_retriable() && granted < 30, "limit {granted}: {error}");
+            refusals += 1;
+            granted += 1;
+            fs.set_descriptor_limit(granted);
+        });
+        let after = fs.crash(0);
+        after.set_descriptor_limit(u64::MAX);
+        let found = values(&image::open(&after).and_then(|broker| broker.topic("t").open()).expect("the topic"));
+        assert!(acked.iter().all(|value| found.contains(value)), "limit {limit}: an acked record is lost");
+    }
+    assert!(refusals > 20, "only {refusals} calls met the limit");
+}
+
+/// Opens a broker and sends enough to roll two partitions. It repeats each call that fails, after telling `refused`.
+#[cfg(unix)]
+fn load(fs: &Simulated, acked: &mut Vec<Vec<u8>>, mut refused: impl FnMut(headwater::Error)) {
+    macro_rules! retried {
+        ($call:expr) => {
+            loop {
+                match $call {
+                    Ok(done) => break done,
+                    Err(error) => refused(error.into()),
+                }
+            }
+        };
+    }
+    let broker = retried!(image::open(fs));
+    let topic = retried!(broker.topic("t").partitions(2).segment_bytes(64 << 10).open_or_create());
+    let mut producer = retried!(topic.producer());
+    for number in 0..12 {
+        let value = vec![acked.len() as u8; 12_000];
+        retried!(producer.send(Record::new(&value).partition(number % 2)));
+        acked.push(value);
+    }
 }

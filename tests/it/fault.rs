@@ -5,8 +5,8 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use headwater::fs::Simulated;
-use headwater::fs::simulated::{Fault, FaultKind, OpKind};
+use headwater::fs::simulated::{Allocation, Fault, FaultKind, OpKind};
+use headwater::fs::{Fs, Simulated};
 use headwater::{Acks, Ended, Error, Record, Start, Visibility};
 
 use crate::support::{
@@ -308,4 +308,66 @@ fn a_topic_that_cannot_be_read_when_it_is_opened_is_said_and_opened_later() {
         }
         assert_eq!(values(&broker.topic("t").open().expect("it can now")), ["v0"], "{kind:?}");
     }
+}
+
+#[test]
+fn a_full_copy_on_write_disk_refuses_a_write_and_leaves_none_of_it() {
+    // The smallest record is one that ext4 gets through the map; the largest is written in two parts.
+    for (len, room) in [(100, 0), (10_000, 0), (10_000, 8192), (100_000, 8192)] {
+        let fs = machine().with_allocation(Allocation::CopyOnWrite);
+        let broker = open_on(&fs);
+        let topic = broker.topic("t").segment_bytes(1 << 20).create().expect("a topic");
+        let mut producer = quick(&topic);
+        producer.send(Record::new("v0")).expect("appended");
+        producer.send(Record::new("v1")).expect("appended");
+        topic.producer().expect("a producer").send(Record::new("v2")).expect("synced");
+        fs.set_capacity(u64::MAX - 1);
+        fs.set_capacity(u64::MAX - 1 - fs.free_space(DATA.as_ref()).expect("free space") + room);
+        let refused = *producer.send(Record::new(&vec![b'x'; len])).expect_err("full").error;
+        assert!(matches!(refused, Error::StorageFull { .. }), "{len}, {room}: {refused}");
+        assert_eq!(values(&topic), numbered(0..3));
+
+        fs.set_capacity(u64::MAX);
+        assert_eq!(producer.send(Record::new("v3")).expect("there is room again").offset, 3);
+        let reopened = small_topic(&open_on(&fs.kill()), "t");
+        assert_eq!(values(&reopened), numbered(0..4));
+        assert_eq!(reopened.recovery().next().expect("a partition").torn, None, "{len}, {room}");
+    }
+}
+
+#[test]
+fn an_fsync_without_space_on_a_copy_on_write_disk_is_retried_and_loses_no_acked_record() {
+    for seed in 0..12 {
+        let fs = Simulated::new(seed).without_write_back().with_allocation(Allocation::CopyOnWrite);
+        let broker = open_on(&fs);
+        let topic = small_topic(&broker, "t");
+        let mut producer = topic.producer().expect("a producer");
+        let sent = ["0", "1", "2", "3"].map(|digit| digit.repeat(3000));
+        producer.send(Record::new(&sent[0])).expect("synced");
+        quick(&topic).send(Record::new(&sent[1])).expect("appended");
+        fs.fail(Fault::forever(FaultKind::Enospc).only(OpKind::SyncData));
+        let unsynced = match seed % 2 {
+            0 => producer.send(Record::new(&sent[2])).expect_err("no space").error,
+            _ => block_on(producer.send_nowait(Record::new(&sent[2])).expect("taken")).expect_err("no space").error,
+        };
+        assert!(matches!(*unsynced, Error::StorageFull { .. }), "{unsynced}");
+        assert!(producer.send(Record::new("not appended")).expect_err("still no space").error.is_full());
+
+        fs.heal();
+        assert_eq!(producer.send(Record::new(&sent[3])).expect("there is room again").offset, 3);
+        assert!(values(&small_topic(&open_on(&fs.crash(0)), "t")) == sent, "seed {seed}");
+    }
+}
+
+#[test]
+fn records_that_the_kernel_drops_after_an_fsync_without_space_fence_the_partition() {
+    let fs = machine().with_allocation(Allocation::CopyOnWrite);
+    let broker = open_on(&fs);
+    let topic = broker.topic("t").segment_bytes(1 << 20).create().expect("a topic");
+    let mut producer = topic.producer().expect("a producer");
+    producer.send(Record::new("v0")).expect("synced");
+    fs.fail(Fault::once(FaultKind::Enospc).only(OpKind::SyncData));
+    assert!(producer.send(Record::new(&vec![b'x'; 100_000])).expect_err("no space").error.is_full());
+    fs.open(&segments(&fs, &topic)[0]).and_then(|file| file.forget_cache()).expect("evicted");
+    assert!(producer.send(Record::new("v1")).expect_err("a record before it is gone").error.is_fenced());
 }

@@ -137,8 +137,8 @@ impl Wal {
         let shards = read(&log)?;
         let state = Mutex::new(State { writer, batch: BatchBuilder::new(), shards });
         let synced = Arc::downgrade(&log);
-        // A failure fences the log, which tells whoever waits.
-        let sync = move |end| drop(synced.upgrade().map(|log| log.sync_to(end)));
+        // A failure fences the log, which tells whoever waits, or the flush thread retries it until it passes.
+        let sync = move |end| drop(synced.upgrade().map(|log| log.sync_to(end).inspect_err(|_| log.request_flush())));
         let syncer = match home.fs.allows_threads() {
             true => Syncer::Thread(Worker::new("headwater-wal", sync)),
             false => Syncer::Tasks { delay: Mutex::default() },

@@ -1,0 +1,105 @@
+//! Sync failures that do not fence the log: a full copy-on-write disk, and a lack of file descriptors.
+//!
+//! Both pass without repair, so the waiters get a retriable error and a later sync tries again. The records stay in the
+//! log without an ack, as after a timeout.
+//!
+//! A second fsync alone proves nothing, because the kernel may have marked the unwritten pages clean, or dropped them.
+//! So after a full disk each sync writes the segments again and then verifies the unsynced frames. If one is gone, the
+//! log is fenced after all. An append that was in progress during the failure can commit at any later time, so only
+//! the appender can end this state. It accepts nothing new until then.
+
+use std::io;
+use std::sync::Arc;
+
+use crate::error::{Error, is_full, is_too_many_files};
+use crate::fs::is_zeros;
+use crate::storage::segment::{FIRST_FRAME, Found, Segment};
+use crate::sync::plain::Mutex;
+use crate::sync::{AtomicBool, Ordering};
+use crate::types::Offset;
+
+/// The retriable sync failures of one log.
+#[derive(Debug, Default)]
+pub(crate) struct SyncRetry {
+    /// Whether a sync ran out of space and the appender has not resumed since. It changes under the lock of `state`.
+    must_rewrite: AtomicBool,
+    /// Guards only itself.
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    failures: u64,
+    /// The error of the latest sync, if it failed.
+    error: Option<Error>,
+}
+
+impl SyncRetry {
+    /// Returns whether a sync of `segments` that failed with `error` may be tried again.
+    pub(super) fn allows(error: &io::Error, segments: &[Arc<Segment>]) -> bool {
+        // Where blocks are reserved, ENOSPC comes from the device below the file system, which is a failure of the disk.
+        is_too_many_files(error) || is_full(error) && !segments.iter().any(|segment| segment.reserves_blocks())
+    }
+
+    /// Records a failure that may be retried.
+    pub(super) fn note_failure(&self, error: Error) {
+        let mut state = self.state.lock();
+        // Relaxed: ordered by the lock.
+        self.must_rewrite.fetch_or(error.is_full(), Ordering::Relaxed);
+        *state = State { failures: state.failures + 1, error: Some(error) };
+    }
+
+    /// Records a successful sync.
+    pub(super) fn note_success(&self) {
+        self.state.lock().error = None;
+    }
+
+    /// Returns whether the latest sync failed.
+    pub(super) fn is_failing(&self) -> bool {
+        self.state.lock().error.is_some()
+    }
+
+    /// Returns the number of failures so far.
+    pub(crate) fn failures(&self) -> u64 {
+        self.state.lock().failures
+    }
+
+    /// Returns the error of the latest sync if it failed after the first `seen` failures, and updates `seen`.
+    pub(crate) fn failure_since(&self, seen: &mut u64) -> Option<Error> {
+        let state = self.state.lock();
+        let is_new = std::mem::replace(seen, state.failures) < state.failures;
+        state.error.as_ref().filter(|_| is_new).cloned()
+    }
+
+    /// Returns whether a sync has to write the segments again and verify them.
+    pub(super) fn must_rewrite(&self) -> bool {
+        // Relaxed: leaders are ordered by the flush state's lock. An appender that misses the change is one more append
+        // in progress.
+        self.must_rewrite.load(Ordering::Relaxed)
+    }
+
+    /// Ends the rewriting unless a sync has failed again. The appender calls it when the whole log is durable.
+    pub(super) fn resume(&self) {
+        let state = self.state.lock();
+        // Relaxed: ordered by the lock.
+        self.must_rewrite.fetch_and(state.error.is_some(), Ordering::Relaxed);
+    }
+}
+
+/// Checks that a segment still holds its header and all frames from offset `durable` on.
+pub(super) fn verify(segment: &Segment, durable: Offset) -> io::Result<()> {
+    let lost = || Err(io::Error::other("the kernel dropped records that it could not write to the full disk"));
+    if is_zeros(segment.bytes(0..FIRST_FRAME.min(segment.committed()))) {
+        return lost();
+    }
+    let mut position = segment.position_before(durable);
+    loop {
+        position = match segment.at(position) {
+            Found::Batch { end, .. } => end,
+            // Older corruption is reported to its readers.
+            Found::Hole(hole) if hole.resume_offset.is_some_and(|next| next <= durable) => hole.resume,
+            Found::Hole(_) => return lost(),
+            Found::End => return Ok(()),
+        };
+    }
+}
