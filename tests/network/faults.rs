@@ -5,14 +5,18 @@
 use std::time::Duration;
 
 use headwater::fault::{Api, ErrorCode, Fault};
+use headwater::fs::Simulated;
+use headwater::fs::simulated::{self, FaultKind, OpKind};
 use headwater::time::Clock;
-use headwater::{Broker, Error, Port, Timestamp};
+use headwater::{Broker, Cluster, Error, Port, Timestamp};
 
 use crate::client::{Client, METADATA, RECORD, batch};
-use crate::support::PATIENCE;
+use crate::ports::addresses;
+use crate::support::{PATIENCE, builder_on, until};
 
 const PRODUCE: i16 = 0;
 const FETCH: i16 = 1;
+const OFFSET_COMMIT: i16 = 8;
 const JOIN_GROUP: i16 = 11;
 const HEARTBEAT: i16 = 12;
 const SYNC_GROUP: i16 = 14;
@@ -230,4 +234,36 @@ fn a_long_poll_ends_when_the_clock_was_moved() {
         std::thread::yield_now();
     }
     assert_eq!(answered.join().unwrap().0, 5);
+}
+
+#[test]
+fn a_node_whose_disk_has_failed_answers_produce_with_retriable_codes() {
+    let (disk, seeds) = (Simulated::memory(), addresses(1));
+    let cluster = Cluster::new("a", &seeds[0]).seeds(&seeds).bootstrap_expect(1).insecure();
+    let broker = builder_on(&disk).cluster(cluster).open().expect("a node");
+    broker.topic("orders").create().expect("a topic");
+    let port = broker.listen("127.0.0.1:0").expect("a port");
+    let mut client = Client::connect(port.addr());
+    let mut send = || code_of(&ask(&mut client, PRODUCE, 3, &produce(&["orders"])), "orders");
+    until("a leader", || send() == ErrorCode::NONE);
+    disk.fail(simulated::Fault::forever(FaultKind::Eio).only(OpKind::SyncData));
+    let code = send();
+    let retriable = [ErrorCode::KAFKA_STORAGE_ERROR, ErrorCode::NOT_LEADER_OR_FOLLOWER, ErrorCode::REQUEST_TIMED_OUT];
+    assert!(retriable.contains(&code), "{code}");
+}
+
+#[test]
+fn a_commit_on_a_full_disk_gets_a_code_that_consumers_retry() {
+    let disk = Simulated::memory();
+    let broker = builder_on(&disk).open().expect("a broker");
+    broker.topic("orders").create().expect("a topic");
+    let port = broker.listen("127.0.0.1:0").expect("a port");
+    let mut client = Client::connect(port.addr());
+    // Version 2, without a generation: offset 0 of partition 0.
+    let (one, group) = (1_u32.to_be_bytes(), string("g"));
+    let body = [&group[..], &[0xff; 4], &string(""), &[0xff; 8], &one, &string("orders"), &one, &[0; 14]].concat();
+    disk.set_capacity(0);
+    assert_eq!(code_of(&ask(&mut client, OFFSET_COMMIT, 2, &body), "orders"), ErrorCode::NOT_COORDINATOR);
+    disk.set_capacity(u64::MAX);
+    assert_eq!(code_of(&ask(&mut client, OFFSET_COMMIT, 2, &body), "orders"), ErrorCode::NONE);
 }

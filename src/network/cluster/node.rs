@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::io;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -326,8 +327,8 @@ impl Node {
         };
         let failure = self.rafts().iter().find_map(failure);
         let failure = failure.or_else(|| self.taken_up.get()?.wal.failure().map(|error| error.to_string()))?;
-        let what = format!("a replica that has failed ({failure}); look after the disk, and open the node again");
-        Some(Error::Unsupported { what })
+        let cause = io::Error::other(format!("a replica has failed ({failure}); check the disk and restart the node"));
+        Some(Error::io("replicate into", &self.registry.home().dir, cause))
     }
 
     /// Why it takes part no more, if so.

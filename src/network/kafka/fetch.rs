@@ -240,6 +240,7 @@ impl Asked {
 }
 
 fn refused(partition_index: i32, error_code: i16) -> PartitionData<'static> {
+    let error_code = error_code::for_fetch(error_code);
     PartitionData { partition_index, error_code, high_watermark: -1, ..Default::default() }
 }
 

@@ -228,10 +228,7 @@ fn short(name: &str) -> &str {
 
 /// Why clients cannot read for a group, or commit.
 pub(super) fn code(error: &Error) -> i16 {
-    match error {
-        Error::Closed { .. } => error_code::COORDINATOR_NOT_AVAILABLE,
-        _ => error_code::code(error),
-    }
+    error_code::coordinator_code(error)
 }
 
 fn code_of(result: Result<(), Refusal>) -> i16 {

@@ -294,7 +294,7 @@ impl Storing<'_> {
 /// The transactional producer that has sent a request, if one has.
 struct Writer<'a> {
     name: Option<&'a str>,
-    book: Option<Arc<Book>>,
+    book: Result<Option<Arc<Book>>, Error>,
     /// Whether the client may have this name.
     is_allowed: bool,
 }
@@ -307,8 +307,8 @@ impl<'a> Writer<'a> {
         let known = || if transactions.is_old() { None } else { transactions.book().ok().flatten() };
         let book = match name.map(|_| known()) {
             // They may have to be read yet.
-            Some(None) => session.blocking(|| Transactions::if_any(session.broker())).await.ok().flatten(),
-            known => known.flatten(),
+            Some(None) => session.blocking(|| Transactions::if_any(session.broker())).await,
+            known => Ok(known.flatten()),
         };
         Self { name, book, is_allowed }
     }
@@ -320,13 +320,15 @@ impl<'a> Writer<'a> {
             return Err(Refusal::of_all(error_code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED, message));
         }
         let name = self.name.ok_or_else(|| no_transaction(error_code::INVALID_TXN_STATE))?;
-        let checked = self.book.as_ref().map_or(Ok(()), |book| book.check_name(name, id));
+        let checked = self.book.iter().flatten().next().map_or(Ok(()), |book| book.check_name(name, id));
         checked.map(|()| name).map_err(|code| Refusal::of_all(code, "the producer has another transactional id"))
     }
 
     fn may_write(&self, id: i64, epoch: i16, partition: &Partition) -> Result<impl Drop + '_, Refusal> {
         let name = self.check(id)?;
-        let book = self.book.as_ref().ok_or_else(|| no_transaction(error_code::INVALID_TXN_STATE))?;
+        // If the transaction log cannot be read, the transaction may well be open: the producer is to retry.
+        let book = self.book.as_ref().map_err(Error::clone)?;
+        let book = book.as_ref().ok_or_else(|| no_transaction(error_code::INVALID_TXN_STATE))?;
         book.writing(Claim { name, id, epoch }, partition.log().place()).map_err(no_transaction)
     }
 }

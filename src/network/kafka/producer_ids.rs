@@ -65,6 +65,7 @@ pub(super) async fn init_producer_id(
     let ids = &session.registry().home().producer_ids;
     match session.blocking(|| ids.unnamed()).await {
         Ok(producer_id) => Some(InitProducerIdResponse { producer_id, producer_epoch: 0, ..Default::default() }),
-        Err(error) => refused(error_code::code(&error)),
+        // As in Kafka when it has no block of ids: every client retries this code.
+        Err(_) => refused(error_code::COORDINATOR_LOAD_IN_PROGRESS),
     }
 }

@@ -194,7 +194,7 @@ fn may_commit(session: &Session, request: &TxnOffsetCommitRequest<'_>) -> Result
     let instance = request.group_instance_id.as_deref();
     let caller = Caller { member: &request.member_id, instance, generation: request.generation_id };
     // Nothing for now: that is allowed to whoever may commit something.
-    group.commit(caller, &[]).map_err(|error| error_code::code(&error))?.map(drop)
+    group.commit(caller, &[]).map_err(|error| error_code::coordinator_code(&error))?.map(drop)
 }
 
 /// Ends a transaction.
