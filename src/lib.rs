@@ -465,6 +465,8 @@ pub mod docs;
 mod atomic_tests;
 #[cfg(all(test, feature = "network"))]
 mod foreign_tests;
+#[cfg(all(test, target_os = "linux", not(miri)))]
+mod fork_tests;
 // What the targets of fuzz/ run; only builds for them have it.
 #[cfg(all(fuzzing, feature = "network"))]
 #[doc(hidden)]

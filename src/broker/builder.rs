@@ -315,6 +315,7 @@ impl BrokerBuilder {
         }
         let make = |path: &Path| fs.create_dir(path).map_err(|e| Error::io("create", path, e));
         make(&dir)?;
+        crate::storage::mmap::watch_forks();
         let lock = lock(&*fs, &dir)?;
         make(&dir.join("topics"))?;
         sync_names(&*fs, &dir)?;

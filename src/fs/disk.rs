@@ -12,6 +12,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use crate::fs::fork::{HeldLock, Process, check_not_inherited};
 use crate::fs::{File, Fs, Region};
 
 /// Who may enter a directory that is made here: its owner. What lies in it is closed to the others by that.
@@ -24,29 +25,33 @@ pub struct Disk;
 
 impl Fs for Disk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        let file = OpenOptions::new().read(true).write(true).create_new(true).open(path)?;
-        Ok(Arc::new(DiskFile { file, access: Access::ReadWrite }))
+        check_not_inherited(path)?;
+        let file = open(OpenOptions::new().read(true).write(true).create_new(true), path)?;
+        Ok(Arc::new(DiskFile::new(file, Access::ReadWrite)))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        let file = OpenOptions::new().read(true).write(true).open(path)?;
-        Ok(Arc::new(DiskFile { file, access: Access::ReadWrite }))
+        check_not_inherited(path)?;
+        Ok(Arc::new(DiskFile::new(open(OpenOptions::new().read(true).write(true), path)?, Access::ReadWrite)))
     }
 
     fn open_read(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        let file = OpenOptions::new().read(true).open(path)?;
-        Ok(Arc::new(DiskFile { file, access: Access::ReadOnly }))
+        Ok(Arc::new(DiskFile::new(open(OpenOptions::new().read(true), path)?, Access::ReadOnly)))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        check_not_inherited(to)?;
         std::fs::rename(from, to)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
+        check_not_inherited(path)?;
         std::fs::remove_file(path)
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
+        // A forked child that opens a broker of its own is to get as far as the lock.
+        check_not_inherited(path).or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) })?;
         let mut builder = std::fs::DirBuilder::new();
         #[cfg(unix)]
         std::os::unix::fs::DirBuilderExt::mode(&mut builder, OWNERS);
@@ -54,6 +59,7 @@ impl Fs for Disk {
     }
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
+        check_not_inherited(path)?;
         std::fs::remove_dir_all(path)
     }
 
@@ -70,9 +76,12 @@ impl Fs for Disk {
 
     fn lock(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         // Not truncated: until the lock is ours, what the file says is the holder's.
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
-        file.try_lock()?;
-        Ok(Arc::new(DiskFile { file, access: Access::Locked }))
+        let open = || open(OpenOptions::new().read(true).write(true).create(true).truncate(false), path);
+        let locked = open()?;
+        // The lock has an open file to itself, which a forked child closes. On Windows only that file may write.
+        let file = if cfg!(unix) { open()? } else { locked.try_clone()? };
+        let lock = HeldLock::acquire(locked, path)?;
+        Ok(Arc::new(DiskFile { _lock: Some(lock), ..DiskFile::new(file, Access::ReadWrite) }))
     }
 
     fn free_space(&self, path: &Path) -> io::Result<u64> {
@@ -106,26 +115,34 @@ impl Fs for Disk {
 struct DiskFile {
     file: std::fs::File,
     access: Access,
+    /// The process that opened the file. No other may change it.
+    owner: Process,
+    _lock: Option<HeldLock>,
 }
 
 /// What the file was opened for: a map cannot ask for more.
 #[derive(Clone, Copy, Debug)]
 enum Access {
     ReadWrite,
-    /// The same, by nobody else.
-    Locked,
     ReadOnly,
 }
 
-impl Drop for DiskFile {
-    /// Gives the lock back in so many words. A process that was begun meanwhile has the descriptor, too, until it has
-    /// become another program, and the lock would be held for as long.
-    fn drop(&mut self) {
-        if matches!(self.access, Access::Locked) {
-            // Else it goes with the last descriptor.
-            let _ = self.file.unlock();
-        }
+/// Opens a file. std sets close-on-exec, and retries when a signal interrupts the call.
+fn open(options: &OpenOptions, path: &Path) -> io::Result<std::fs::File> {
+    let file = options.open(path)?;
+    // If the host has closed a standard stream, the file gets that number, and the next log line overwrites its header.
+    #[cfg(unix)]
+    let file = renumber_from(file, 3)?;
+    Ok(file)
+}
+
+/// Moves a file to a descriptor of at least `lowest`.
+#[cfg(unix)]
+fn renumber_from(file: std::fs::File, lowest: i32) -> io::Result<std::fs::File> {
+    if std::os::fd::AsRawFd::as_raw_fd(&file) >= lowest {
+        return Ok(file);
     }
+    Ok(rustix::io::fcntl_dupfd_cloexec(&file, lowest)?.into())
 }
 
 impl File for DiskFile {
@@ -134,6 +151,7 @@ impl File for DiskFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
+        self.owner.check_current()?;
         self.file.set_len(len)
     }
 
@@ -151,6 +169,7 @@ impl File for DiskFile {
     }
 
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
+        self.owner.check_current()?;
         let mut done = 0;
         while done < bytes.len() {
             match write_some(&self.file, &bytes[done..], at.saturating_add(done as u64)) {
@@ -164,6 +183,7 @@ impl File for DiskFile {
     }
 
     fn allocate(&self, range: Range<u64>) -> io::Result<()> {
+        self.owner.check_current()?;
         if range.is_empty() {
             return Ok(());
         }
@@ -185,6 +205,7 @@ impl File for DiskFile {
     }
 
     fn zero(&self, range: Range<u64>) -> io::Result<()> {
+        self.owner.check_current()?;
         let len = self.len()?;
         let range = range.start.min(len)..range.end.min(len);
         let block = BLOCK_BYTES as u64;
@@ -197,6 +218,8 @@ impl File for DiskFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
+        // The kernel reports a write error once per open file, so a child must not take it from its parent.
+        self.owner.check_current()?;
         // fdatasync on Linux, F_FULLFSYNC on Apple's systems, FlushFileBuffers on Windows.
         self.file.sync_data()
     }
@@ -244,7 +267,7 @@ impl File for DiskFile {
         let mut options = memmap2::MmapOptions::new();
         options.len(len);
         let map = match self.access {
-            Access::ReadWrite | Access::Locked => options.map_raw(&self.file)?,
+            Access::ReadWrite => options.map_raw(&self.file)?,
             Access::ReadOnly => options.map_raw_read_only(&self.file)?,
         };
         Ok(Region::Mapped(Arc::new(map)))
@@ -256,6 +279,10 @@ impl File for DiskFile {
 }
 
 impl DiskFile {
+    fn new(file: std::fs::File, access: Access) -> Self {
+        Self { file, access, owner: Process::current(), _lock: None }
+    }
+
     /// Gives blocks to a range within the file where the system has no call for it.
     ///
     /// A block that reads as anything but zeros was written once and has its place. One that reads as zeros may
@@ -509,7 +536,7 @@ mod tests {
     #[cfg(unix)]
     fn create(path: &Path) -> DiskFile {
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(path).expect("a new file");
-        DiskFile { file, access: Access::ReadWrite }
+        DiskFile::new(file, Access::ReadWrite)
     }
 
     #[test]
@@ -584,13 +611,24 @@ mod tests {
     }
 
     #[test]
+    #[cfg(unix)]
+    fn a_file_leaves_a_descriptor_that_is_too_low_and_stays_close_on_exec() {
+        use std::os::fd::AsRawFd;
+        let dir = scratch();
+        let file = create(&dir.path().join("file")).file;
+        let lowest = file.as_raw_fd() + 1;
+        let moved = renumber_from(file, lowest).expect("a free descriptor");
+        assert!(moved.as_raw_fd() >= lowest);
+        assert_eq!(rustix::io::fcntl_getfd(&moved), Ok(rustix::io::FdFlags::CLOEXEC));
+    }
+
+    #[test]
     fn a_lock_is_given_back_while_a_child_still_has_the_descriptor() {
         let dir = scratch();
         let path = dir.path().join("lock");
         let file = OpenOptions::new().write(true).create_new(true).open(&path).expect("create");
-        file.try_lock().expect("free");
-        let held = DiskFile { file, access: Access::Locked };
-        let inherited = held.file.try_clone().expect("a second descriptor of one open file, as after a fork");
+        let inherited = file.try_clone().expect("a second descriptor of one open file, as after a fork");
+        let held = HeldLock::acquire(file, &path).expect("free");
         assert_eq!(Disk.lock(&path).expect_err("it is held").kind(), io::ErrorKind::WouldBlock);
         drop(held);
         Disk.lock(&path).expect("it was given back");

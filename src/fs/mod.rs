@@ -11,6 +11,7 @@
 //! - a failed sync says nothing about which bytes arrived, and a later success does not take that back;
 //! - a 512-byte sector is written whole or not at all.
 
+pub(crate) mod fork;
 #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the door to the disk")]
 pub mod disk;
 pub mod simulated;

@@ -6,6 +6,7 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread;
 
+use crate::fs::fork::Process;
 use crate::sync::plain::Mutex;
 use crate::time::Deadline;
 use crossbeam::channel::{self, RecvTimeoutError, Sender};
@@ -14,8 +15,8 @@ use crossbeam::channel::{self, RecvTimeoutError, Sender};
 pub(crate) struct Worker<T> {
     name: &'static str,
     run: Run<T>,
-    /// Guards only itself. `None` until the first job.
-    jobs: Mutex<Option<Sender<Job<T>>>>,
+    /// Guards only itself. `None` until the first job. The thread exists only in the process that started it.
+    jobs: Mutex<Option<(Process, Sender<Job<T>>)>>,
 }
 
 type Run<T> = std::sync::Arc<dyn Fn(T) + Send + Sync>;
@@ -49,14 +50,14 @@ impl<T: Send + 'static> Worker<T> {
 
     fn enqueue(&self, job: Job<T>) -> Result<(), T> {
         let mut jobs = self.jobs.lock();
-        if jobs.is_none() {
+        if jobs.as_ref().is_none_or(|(process, _)| !process.is_current()) {
             let (sender, receiver) = channel::unbounded();
             let run = std::sync::Arc::clone(&self.run);
             let started = thread::Builder::new().name(self.name.into()).spawn(move || work(&receiver, &*run));
-            *jobs = started.is_ok().then_some(sender);
+            *jobs = started.is_ok().then_some((Process::current(), sender));
         }
         match &*jobs {
-            Some(sender) => sender.send(job).map_err(|refused| refused.0.work),
+            Some((_, sender)) => sender.send(job).map_err(|refused| refused.0.work),
             None => Err(job.work),
         }
     }

@@ -161,6 +161,33 @@ impl MapWriter {
     }
 }
 
+/// Makes the C library tell [`fork`](crate::fs::fork) about every fork. M-2 and M-3 depend on it, because a child
+/// shares the maps.
+pub(crate) fn watch_forks() {
+    #[cfg(all(unix, not(miri)))]
+    {
+        type Handler = Option<extern "C" fn()>;
+        // SAFETY: this is the POSIX signature, and any functions are valid handlers.
+        unsafe extern "C" {
+            safe fn pthread_atfork(prepare: Handler, parent: Handler, child: Handler) -> std::ffi::c_int;
+        }
+        static REGISTER: std::sync::Once = std::sync::Once::new();
+        // It fails only when the process is out of memory.
+        REGISTER.call_once(|| _ = pthread_atfork(None, None, Some(crate::fs::fork::after_fork_in_child)));
+    }
+}
+
+/// Forks, for tests that have a process to themselves. Returns the child's id, and 0 in the child.
+#[cfg(all(test, target_os = "linux", not(miri)))]
+pub(crate) fn fork() -> i32 {
+    // SAFETY: this is the POSIX signature.
+    unsafe extern "C" {
+        fn fork() -> i32;
+    }
+    // SAFETY: the C library keeps its allocator usable in the child. A lock of another thread can only block it.
+    unsafe { fork() }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::batch::BatchView;
+use crate::fs::fork::Process;
 use crate::fs::{File, Fs};
 use crate::storage::checkpoint::Owner;
 use crate::storage::frame::{self, Frame, HEAD_LEN, Head, Kind, Place};
@@ -625,6 +626,8 @@ pub(crate) struct SegmentWriter {
     map: MapWriter,
     /// The file's [`mapped_write_unit`](File::mapped_write_unit); `None` if nothing may be stored through the map.
     store_unit: Option<u64>,
+    /// The only process that may store through the map.
+    owner: Process,
     /// The end of what a failed write may have left behind the last frame.
     residue_end: Option<u64>,
     /// Head and batch, to be written in one.
@@ -672,6 +675,7 @@ impl SegmentWriter {
             file,
             map: writer,
             store_unit,
+            owner: Process::current(),
             residue_end: None,
             scratch: Vec::new(),
             position: FIRST_FRAME,
@@ -695,6 +699,7 @@ impl SegmentWriter {
             file,
             map: writer,
             store_unit,
+            owner: Process::current(),
             residue_end: None,
             scratch: Vec::new(),
             position,
@@ -792,10 +797,11 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Returns whether a store through the map that ends at `end` is safe from a full disk.
+    /// Returns whether a store through the map that ends at `end` is safe from a full disk. A forked child
+    /// takes the other path, where the file refuses it.
     fn can_store(&self, end: u64) -> bool {
         let is_whole = self.allocated == self.segment.header.bytes;
-        self.store_unit.is_some_and(|unit| is_whole || end <= self.allocated & !(unit - 1))
+        self.owner.is_current() && self.store_unit.is_some_and(|unit| is_whole || end <= self.allocated & !(unit - 1))
     }
 
     /// Takes back an append of `len` bytes, or a seal, that ran out of space part of the way.

@@ -90,7 +90,8 @@ impl Tls {
     /// [`Error::Io`] for a file that cannot be read, [`Error::InvalidConfig`] for one that does not hold what it should,
     /// or a key that does not belong to the certificate. Both name the file.
     pub fn pem(certificate: impl AsRef<Path>, key: impl AsRef<Path>, authorities: impl AsRef<Path>) -> Result<Self> {
-        let file = |path: &Path| Pem::File(path.to_path_buf());
+        // Absolute, so that a reload finds the same files after the process has changed its working directory.
+        let file = |path: &Path| Pem::File(std::path::absolute(path).unwrap_or_else(|_| path.into()));
         Self::load(file(certificate.as_ref()), file(key.as_ref()), file(authorities.as_ref()))
     }
 

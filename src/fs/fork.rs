@@ -1,0 +1,110 @@
+//! Protection of a data directory from a child that the host process forks without an exec.
+//!
+//! The child gets copies of the broker's state, descriptors and shared maps, but none of its threads. If it wrote, two
+//! processes would append at the same position. So what it inherits is read-only, and it does not share the
+//! directory's lock: it can neither release it nor keep it after the parent has died.
+//!
+//! The broker registers [`after_fork_in_child`] with `pthread_atfork`.
+#![allow(clippy::disallowed_types, reason = "holds the descriptors of the disk's locks")]
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+
+/// The number of forks between the program's start and this process.
+static FORKS: AtomicU64 = AtomicU64::new(0);
+/// The directories that this process or an ancestor has locked. Guards only itself.
+static LOCKS: Mutex<Vec<Entry>> = Mutex::new(Vec::new());
+
+struct Entry {
+    /// The lock file.
+    path: PathBuf,
+    /// Tells apart two locks of one path, whose directory was replaced in between.
+    id: u64,
+    /// The descriptor that holds the lock; `None` if the lock is an ancestor's.
+    file: Option<std::fs::File>,
+}
+
+/// Marks everything that is open as inherited, and closes this process's copies of the locks.
+#[cfg_attr(not(unix), allow(dead_code, reason = "only Unix forks"))]
+pub(crate) extern "C" fn after_fork_in_child() {
+    // Relaxed: the child has one thread.
+    FORKS.fetch_add(1, Ordering::Relaxed);
+    if let Some(mut locks) = LOCKS.try_lock() {
+        locks.iter_mut().for_each(|entry| entry.file = None);
+    }
+}
+
+/// The identity of a process. Comparing it costs one load, where a process id would cost a system call.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Process(u64);
+
+impl Process {
+    pub(crate) fn current() -> Self {
+        // Relaxed: it changes only while the process has one thread.
+        Self(FORKS.load(Ordering::Relaxed))
+    }
+
+    /// Returns false in a forked child of this process.
+    pub(crate) fn is_current(self) -> bool {
+        self == Self::current()
+    }
+
+    /// Fails in a forked child of this process.
+    pub(super) fn check_current(self) -> io::Result<()> {
+        if self.is_current() { Ok(()) } else { Err(inherited()) }
+    }
+}
+
+/// Fails if `path` lies in a directory that was locked when this process was forked.
+pub(super) fn check_not_inherited(path: &Path) -> io::Result<()> {
+    let covers = |entry: &Entry| entry.file.is_none() && entry.path.parent().is_some_and(|dir| path.starts_with(dir));
+    if Process(0).is_current() || !locks()?.iter().any(covers) { Ok(()) } else { Err(inherited()) }
+}
+
+fn inherited() -> io::Error {
+    let message = "the broker belongs to the process that this one was forked from; open a broker after the fork";
+    io::Error::new(io::ErrorKind::PermissionDenied, message)
+}
+
+fn locks() -> io::Result<MutexGuard<'static, Vec<Entry>>> {
+    if Process(0).is_current() {
+        return Ok(LOCKS.lock());
+    }
+    // A thread that held the mutex during the fork does not exist here, and never releases it.
+    LOCKS.try_lock_for(Duration::from_secs(5)).ok_or_else(inherited)
+}
+
+/// A file lock that only this process holds. Dropping it releases the lock.
+#[derive(Debug)]
+pub(super) struct HeldLock {
+    id: u64,
+    owner: Process,
+}
+
+impl HeldLock {
+    /// Locks `file`, which was opened at `path`.
+    pub(super) fn acquire(file: std::fs::File, path: &Path) -> io::Result<Self> {
+        file.try_lock()?;
+        let mut locks = locks()?;
+        // An ancestor that had the lock has released it.
+        locks.retain(|entry| entry.file.is_some() || entry.path != path);
+        let id = locks.last().map_or(0, |last| last.id + 1);
+        locks.push(Entry { path: path.into(), id, file: Some(file) });
+        Ok(Self { id, owner: Process::current() })
+    }
+}
+
+impl Drop for HeldLock {
+    fn drop(&mut self) {
+        let Ok(mut locks) = self.owner.check_current().and_then(|()| locks()) else { return };
+        let at = locks.iter().position(|entry| entry.id == self.id);
+        let file = at.and_then(|at| locks.remove(at).file);
+        drop(locks);
+        // Closing is not enough: a child that is being spawned shares the descriptor until its exec.
+        let _ = file.map(|file| file.unlock());
+    }
+}
