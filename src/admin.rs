@@ -15,6 +15,7 @@ use crate::group::coordinator::{self, GroupState};
 use crate::group::inquiry::{Findings, Inquiry};
 use crate::group::offsets::{Commit, Committed, Note};
 use crate::group::topics::TopicIdPartition;
+use crate::isolation::index::Counted;
 use crate::log::Log;
 use crate::queue::builder::table_if_any;
 use crate::topic::Topic;
@@ -91,12 +92,15 @@ pub struct GroupOffset {
     pub committed_at: Timestamp,
     /// What the log holds now. It may begin behind `offset`, where retention has taken what the group had not read.
     pub log: Range<Offset>,
+    /// Markers and aborted records from `offset` on.
+    unreadable: u64,
 }
 
 impl GroupOffset {
-    /// How many records lie between what is committed and the end of the log.
+    /// How many records lie between what is committed and the end of the log, without transaction markers and aborted
+    /// records.
     pub fn lag(&self) -> u64 {
-        self.log.end.saturating_sub(self.offset)
+        self.log.end.saturating_sub(self.offset).saturating_sub(self.unreadable)
     }
 }
 
@@ -495,13 +499,16 @@ impl GroupOffset {
         let log = partition.log();
         let start = log.start();
         let Committed { offset, leader_epoch, metadata, committed_at } = committed;
+        let end = log.visible_end(Visibility::Committed).max(start);
+        let lag = partition.transactions().lag(log, offset..end, Counted::NotAborted);
         Ok(Self {
             partition: partition.name().clone(),
             offset,
             leader_epoch,
             metadata,
             committed_at,
-            log: start..log.visible_end(Visibility::Committed).max(start),
+            log: start..end,
+            unreadable: end.saturating_sub(offset) - lag,
         })
     }
 }

@@ -4,6 +4,7 @@
 //! does not read misses the oldest, and hears how many.
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -51,6 +52,28 @@ pub enum Alert {
         /// The group.
         group: String,
     },
+    /// A group or queue continues after records that it has not read. A consumer whose committed offset or position was
+    /// deleted does not continue by itself: it gets [`Error::OffsetOutOfRange`](crate::Error::OffsetOutOfRange).
+    RecordsSkipped {
+        /// The group or queue.
+        group: String,
+        /// The partition.
+        partition: TopicPartition,
+        /// From where it was to where it continues.
+        offsets: Range<Offset>,
+        /// How many of these offsets it had not processed. Transaction markers among them count too.
+        count: u64,
+        /// Why it cannot read them, or does not.
+        reason: &'static str,
+    },
+    /// The committed offsets of a group have [expired](crate::BrokerBuilder::offsets_retention). A Kafka client that
+    /// returns to the group starts at its `auto.offset.reset`, and retention no longer waits for the group.
+    OffsetsExpired {
+        /// The group.
+        group: String,
+        /// In how many partitions it had committed.
+        partitions: usize,
+    },
     /// More than seven eighths of the [disk budget](crate::BrokerBuilder::disk_budget) are in use, and nothing more may
     /// be let go. Told once, until there is room again.
     DiskBudgetShort {
@@ -90,6 +113,12 @@ impl fmt::Display for Alert {
                 write!(f, "group {group:?} is {lag} records behind")
             }
             Self::GroupCaughtUp { group } => write!(f, "group {group:?} has caught up"),
+            Self::RecordsSkipped { group, partition, offsets: Range { start, end }, count, reason } => {
+                write!(f, "group {group:?} skips {count} records of {partition} (offsets {start}..{end}): {reason}")
+            }
+            Self::OffsetsExpired { group, partitions } => {
+                write!(f, "the committed offsets of group {group:?} in {partitions} partitions have expired")
+            }
             Self::DiskBudgetShort { used_bytes, budget_bytes } => {
                 write!(f, "{used_bytes} of the disk budget's {budget_bytes} bytes are in use, and nothing more may go")
             }
@@ -151,11 +180,13 @@ pub(crate) struct Alerts {
     topic: OnceLock<memory::Topic<Alert>>,
     /// Members that were evicted, whoever listened.
     evicted: Counter,
+    /// Records that groups and queues have skipped.
+    skipped: Counter,
 }
 
 impl Alerts {
     pub(crate) fn new() -> Self {
-        Self { topic: OnceLock::new(), evicted: Counter::new() }
+        Self { topic: OnceLock::new(), evicted: Counter::new(), skipped: Counter::new() }
     }
 
     /// Listens from now on.
@@ -179,6 +210,9 @@ impl Alerts {
         if matches!(alert, Alert::MemberEvicted { .. }) {
             self.evicted.add(1);
         }
+        if let Alert::RecordsSkipped { count, .. } = alert {
+            self.skipped.add(count);
+        }
         // Closed: nobody is to hear it any more.
         if let Some(mut producer) = self.topic.get().and_then(|topic| topic.producer().ok()) {
             // Refused only while a listener is in the middle of copying the oldest of a full ring.
@@ -189,6 +223,11 @@ impl Alerts {
     /// How many members were evicted.
     pub(crate) fn evicted(&self) -> u64 {
         self.evicted.value()
+    }
+
+    /// Returns how many records groups and queues have skipped.
+    pub(crate) fn skipped(&self) -> u64 {
+        self.skipped.value()
     }
 
     /// There will be no more.

@@ -423,6 +423,7 @@ pub(crate) mod storage;
 pub mod memory;
 pub(crate) mod alert;
 pub(crate) mod log;
+pub(crate) mod isolation;
 
 // ── Broker: names, rules, coordination ──
 pub(crate) mod auth;
@@ -496,6 +497,7 @@ pub use consumer::{FailedRecord, ForEachKey, ForEachKeyError, KeyedReport, Stop}
 pub use error::{Damage, Error, Result};
 pub use group::coordinator::GroupState;
 pub use housekeeper::Housekept;
+pub use isolation::IsolationLevel;
 pub use metrics::{PartitionMetrics, PortMetrics};
 #[cfg(feature = "tls")]
 pub use network::security::tls::{ClientAuth, Tls};

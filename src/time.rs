@@ -77,7 +77,6 @@ impl Clock {
     }
 
     /// Whether it stands still until it is moved.
-    #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "who waits at the port asks"))]
     pub(crate) fn is_manual(&self) -> bool {
         matches!(self.0, Source::Manual(_))
     }

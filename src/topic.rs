@@ -3,7 +3,7 @@
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use crate::alert::Alerts;
 use crate::auth::caller::Caller;
@@ -14,6 +14,7 @@ use crate::config::{Acks, OnDamage, TopicConfig};
 use crate::error::{Error, Result};
 use crate::fs::Fs;
 use crate::housekeeper::Housekeeper;
+use crate::isolation::{TRANSACTION_TOPIC, TransactionCoordinator};
 use crate::log::settings::Settings;
 use crate::log::worker::Worker;
 use crate::log::{LogSpec, Workers};
@@ -74,6 +75,8 @@ pub(crate) struct Home {
     pub(crate) producer_ids: ProducerIds,
     /// The other hosts of the cluster, if this is one of several; set before any topic is opened.
     pub(crate) replication: OnceLock<Arc<dyn Replication>>,
+    /// Set when the broker is opened, with the feature `network`.
+    pub(crate) transaction_coordinator: OnceLock<Weak<dyn TransactionCoordinator>>,
     /// Closes the broker, since the disk takes as long as it takes.
     pub(crate) closer: Worker<Box<dyn FnOnce() + Send>>,
     pub(crate) is_closed: AtomicBool,
@@ -118,6 +121,11 @@ impl Home {
     /// [`Error::Io`].
     pub(crate) fn is_node(&self) -> Result<bool> {
         Ok(self.replication.get().is_some() || is_members(&*self.fs, &self.dir)?)
+    }
+
+    /// Returns the transaction coordinator, unless the build has none or its last holder was dropped.
+    pub(crate) fn transaction_coordinator(&self) -> Option<Arc<dyn TransactionCoordinator>> {
+        self.transaction_coordinator.get()?.upgrade()
     }
 
     pub(crate) fn topics_dir(&self) -> PathBuf {
@@ -526,6 +534,7 @@ fn open_partitions(
         return Ok(opened);
     }
     let replication = home.replication.get();
+    let had_transactions = home.meta.find(&TopicName::new(TRANSACTION_TOPIC)?).is_some();
     for partition in range {
         let dir = partition_dir(&home.topics_dir(), id, partition);
         home.fs.create_dir(&dir).map_err(|e| Error::io("create", &dir, e))?;
@@ -551,6 +560,9 @@ fn open_partitions(
         let partition = Partition::open(spec, home.clock.clone(), replication.cloned())?;
         if !replication.is_some_and(|others| others.is_visitor()) {
             home.housekeeper.look_after(&partition);
+        }
+        if had_transactions {
+            partition.transactions().expect_before(partition.log().end());
         }
         opened.partitions.push(partition);
     }

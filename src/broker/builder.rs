@@ -337,6 +337,7 @@ impl BrokerBuilder {
             alerts: Arc::new(Alerts::new()),
             producer_ids: ProducerIds::new(Arc::clone(&fs), dir.clone()),
             replication: OnceLock::new(),
+            transaction_coordinator: OnceLock::new(),
             fs,
             dir,
             clock,
@@ -358,7 +359,7 @@ impl BrokerBuilder {
         let tariff = Tariff(Arc::clone(&registry.home().limiter));
         let quotas = Arc::new(Ledger::open(Arc::clone(&registry), tariff)?);
         let groups = Arc::new(Groups::new(Arc::clone(&registry), offsets_retention));
-        Ok(Broker {
+        let broker = Broker {
             caller: Caller::default(),
             registry,
             acls,
@@ -373,7 +374,10 @@ impl BrokerBuilder {
             closing: Arc::default(),
             ports: Arc::default(),
             attachment: Arc::default(),
-        })
+        };
+        #[cfg(feature = "network")]
+        broker.start_transaction_coordinator(is_node);
+        Ok(broker)
     }
 }
 

@@ -13,6 +13,7 @@ use crate::consumer::fetcher::Limits;
 use crate::consumer::subscription::{Named, Subscription, fits};
 use crate::error::{Error, Result};
 use crate::group::member::JoinSpec;
+use crate::isolation::IsolationLevel;
 use crate::topic::Topic;
 use crate::types::{TopicId, TopicName};
 
@@ -25,6 +26,7 @@ pub struct ConsumerBuilder {
     pub(crate) start: Start,
     pub(crate) subscription: Subscription,
     pub(crate) visibility: Visibility,
+    pub(crate) isolation_level: IsolationLevel,
     pub(crate) commit_acks: Acks,
     pub(crate) limits: Limits,
 }
@@ -110,6 +112,7 @@ impl ConsumerBuilder {
             start,
             subscription: Subscription::new(caller),
             visibility: Visibility::default(),
+            isolation_level: IsolationLevel::default(),
             commit_acks: Acks::default(),
             limits: Limits { records: 500, bytes: 1 << 20 },
         }
@@ -155,9 +158,34 @@ impl ConsumerBuilder {
     }
 
     /// How far it may read. Default: [`Visibility::Committed`].
-    #[doc(alias = "isolation.level")]
     pub fn visibility(mut self, visibility: Visibility) -> Self {
         self.visibility = visibility;
+        self
+    }
+
+    /// Sets which records of Kafka clients' transactions the consumer reads. Default:
+    /// [`IsolationLevel::ReadUncommitted`], as in Kafka's Java client. Typed consumers and
+    /// [`for_each_key`](Consumer::for_each_key) read at the level of the consumer that they are made from.
+    ///
+    /// With [`IsolationLevel::ReadCommitted`] a poll skips aborted records, and waits at the first record of an open
+    /// transaction until that ends or times out. [`Start::Latest`] is then the last stable offset. See
+    /// [`docs::consuming`](crate::docs::consuming#transactions) for the limits.
+    ///
+    /// ```
+    /// use headwater::{Broker, IsolationLevel, Record, Start};
+    /// # use std::time::Duration;
+    /// # fn main() -> headwater::Result<()> {
+    /// let broker = Broker::in_memory()?;
+    /// broker.topic("orders").create()?.producer()?.send(Record::new(b"paid 19.90"))?;
+    /// let billing = broker.consumer("billing", Start::Earliest).topics(["orders"]);
+    /// let mut billing = billing.isolation_level(IsolationLevel::ReadCommitted).build()?;
+    /// assert!(billing.poll(Duration::ZERO)?.is_some()); // a record outside a transaction is committed
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[doc(alias = "isolation.level")]
+    pub fn isolation_level(mut self, level: IsolationLevel) -> Self {
+        self.isolation_level = level;
         self
     }
 

@@ -9,6 +9,10 @@ use crate::config::{Start, Visibility};
 use crate::consumer::commit::Done;
 use crate::error::{Damage, Error, Result};
 use crate::group::topics::TopicIdPartition;
+use crate::isolation::IsolationLevel;
+use crate::isolation::TransactionCoordinator;
+use crate::isolation::filter::ReadCommittedFilter;
+use crate::isolation::index::{Counted, LAG_SCAN_BYTES};
 use crate::log::{Cursor, Fetched};
 use crate::partition::Partition;
 use crate::quota::{Limiter, Measure, Meter};
@@ -29,6 +33,9 @@ pub(crate) struct Fetcher {
     assigned: Vec<Assigned>,
     visibility: Visibility,
     limits: Limits,
+    isolation_level: IsolationLevel,
+    /// Held from the start by a `read_committed` consumer, for the partitions that it gets later too.
+    coordinator: Option<Arc<dyn TransactionCoordinator>>,
     /// The partition whose turn it is.
     turn: usize,
     batches: Vec<Lent>,
@@ -44,6 +51,8 @@ struct Assigned {
     meter: Meter,
     partition: Arc<Partition>,
     cursor: Cursor,
+    /// `None` for `read_uncommitted`.
+    filter: Option<Box<ReadCommittedFilter>>,
     /// The next offset to be lent.
     position: Offset,
     /// A batch that was fetched and is not yet lent to its end.
@@ -129,6 +138,32 @@ impl Assigned {
         Ok(!self.is_paused && self.meter.left()?.is_zero())
     }
 
+    /// Returns the next batch that the isolation level allows.
+    #[inline]
+    fn next_batch(&mut self, visible: Offset) -> Result<Option<Fetched>> {
+        match &mut self.filter {
+            None => self.cursor.next_when_repaired(visible),
+            Some(filter) => filter.next(self.partition.log(), &mut self.cursor, visible),
+        }
+    }
+
+    /// Returns `None` unless an open transaction holds the reader back, and then whether it may have ended.
+    fn blocked_has_news(&self) -> Option<bool> {
+        self.filter.as_ref()?.blocked_has_news(self.partition.log(), &self.cursor)
+    }
+
+    /// Moves on if retention deleted nothing but markers and aborted records at the position. Returns whether it did.
+    #[cold]
+    fn pass_released(&mut self) -> bool {
+        let next = self.partition.transactions().skip_released(self.position);
+        let has_moved = next > self.position;
+        if has_moved {
+            self.position = next;
+            self.cursor.seek(next);
+        }
+        has_moved
+    }
+
     /// Counts what was read: once for all batches of a poll, since others count there too.
     fn tell_read(&mut self) {
         if self.read > 0 {
@@ -143,6 +178,8 @@ impl Fetcher {
             assigned: Vec::new(),
             visibility,
             limits,
+            isolation_level: IsolationLevel::ReadUncommitted,
+            coordinator: None,
             turn: 0,
             batches: Vec::new(),
             entries: Vec::new(),
@@ -151,12 +188,32 @@ impl Fetcher {
         }
     }
 
+    /// Makes it a `read_committed` fetcher. Call this before any partition is assigned.
+    pub(crate) fn read_committed(&mut self, coordinator: Option<Arc<dyn TransactionCoordinator>>) {
+        (self.isolation_level, self.coordinator) = (IsolationLevel::ReadCommitted, coordinator);
+    }
+
+    /// Returns the offset that `start` is now. For `read_committed` the end and times stop at the last stable offset.
+    pub(crate) fn offset_of(&self, partition: &Partition, start: Start) -> Result<Offset> {
+        let log = partition.log();
+        let offset = log.offset_of(start, self.visibility)?;
+        match (&self.coordinator, start) {
+            (Some(coordinator), Start::Latest | Start::Timestamp(_)) => {
+                Ok(coordinator.last_stable_offset(log.place(), offset)?.max(log.start()))
+            }
+            _ => Ok(offset),
+        }
+    }
+
     /// Adds a partition, to be read from `position` on. Whether the log has it shows at the next fetch.
     pub(crate) fn assign(&mut self, topic: &Topic, partition: PartitionId, position: Offset) -> Result<()> {
         let partition = Arc::clone(topic.partition(partition)?);
         let cursor = Cursor::new(Arc::clone(partition.log()), position);
         let (topic, meter) = (topic.clone(), topic.meter(Measure::Fetch));
-        let assigned = Assigned { topic, meter, partition, cursor, position, rest: None, is_paused: false, read: 0 };
+        let filter = (self.isolation_level == IsolationLevel::ReadCommitted)
+            .then(|| Box::new(ReadCommittedFilter::new(self.coordinator.clone())));
+        let assigned =
+            Assigned { topic, meter, partition, cursor, filter, position, rest: None, is_paused: false, read: 0 };
         self.assigned.push(assigned);
         Ok(())
     }
@@ -211,6 +268,7 @@ impl Fetcher {
     /// Whether a fetch would find something, or say that there never will be.
     pub(crate) fn has_news(&self) -> bool {
         let has_next = |assigned: &Assigned| match assigned.partition.log() {
+            _ if let Some(has_news) = assigned.blocked_has_news() => has_news,
             log if log.remote().is_some() => assigned.rest.is_some() || assigned.cursor.has_received(),
             log => assigned.position < log.visible_end(self.visibility) && !assigned.cursor.awaits_repair(),
         };
@@ -279,12 +337,19 @@ impl Fetcher {
             let mut fetched = match assigned.rest.take() {
                 Some(rest) => rest,
                 None => {
-                    let fetched = assigned.cursor.next_when_repaired(visible);
-                    for damage in assigned.cursor.take_skipped() {
+                    let fetched = assigned.next_batch(visible);
+                    let mut skipped = assigned.cursor.take_skipped();
+                    if let Some(filter) = &mut assigned.filter {
+                        skipped.extend(filter.take_skipped());
+                    }
+                    for damage in skipped {
                         assigned.partition.count_skipped(damage.to - damage.from);
                         assigned.position = assigned.position.max(damage.to);
                         self.skipped.push(damage);
                         self.touched.insert(at);
+                    }
+                    if matches!(fetched, Err(Error::OffsetOutOfRange { .. })) && assigned.pass_released() {
+                        continue;
                     }
                     match fetched? {
                         Some(fetched) => {
@@ -385,8 +450,8 @@ impl Fetcher {
 
     /// Goes to where `start` is now.
     pub(crate) fn seek_to(&mut self, partition: &TopicPartition, start: Start) -> Result<Offset> {
-        let visibility = self.visibility;
-        let position = self.find_mut(partition)?.partition.log().offset_of(start, visibility)?;
+        let assigned = self.find(partition).ok_or_else(|| not_assigned(partition))?;
+        let position = self.offset_of(&assigned.partition, start)?;
         self.seek(partition, position)?;
         Ok(position)
     }
@@ -407,7 +472,12 @@ impl Fetcher {
     pub(crate) fn age_of_next(&self, partition: &TopicPartition) -> Result<Option<Duration>> {
         let assigned = self.find(partition).ok_or_else(|| not_assigned(partition))?;
         let log = assigned.partition.log();
-        let next = log.time_of_next(assigned.position, log.visible_end(self.visibility))?;
+        let position = match assigned.filter {
+            Some(_) if log.remote().is_none() && self.lag_of(assigned) == 0 => return Ok(None),
+            Some(_) => assigned.partition.transactions().next_readable(log, assigned.position, LAG_SCAN_BYTES),
+            None => assigned.partition.transactions().skip_released(assigned.position),
+        };
+        let next = log.time_of_next(position, log.visible_end(self.visibility))?;
         Ok(next.map(|time| assigned.topic.home().clock.since(time)))
     }
 
@@ -421,7 +491,10 @@ impl Fetcher {
         if offset > position {
             return Err(Error::CommitAhead { partition: partition.clone(), offset, position });
         }
-        let offset = assigned.partition.log().check_offset(offset)?;
+        let log = assigned.partition.log();
+        let is_deleted = offset < log.start();
+        let offset = if is_deleted { assigned.partition.transactions().skip_released(offset) } else { offset };
+        let offset = log.check_offset(offset)?;
         Ok(Done { topic: assigned.topic.id(), partition: Arc::clone(&assigned.partition), offset })
     }
 
@@ -460,7 +533,12 @@ impl Fetcher {
     }
 
     fn lag_of(&self, assigned: &Assigned) -> u64 {
-        assigned.partition.log().visible_end(self.visibility).saturating_sub(assigned.position)
+        if assigned.blocked_has_news() == Some(false) {
+            return 0;
+        }
+        let log = assigned.partition.log();
+        let counted = if assigned.filter.is_some() { Counted::Committed } else { Counted::All };
+        assigned.partition.transactions().lag(log, assigned.position..log.visible_end(self.visibility), counted)
     }
 
     fn find(&self, partition: &TopicPartition) -> Option<&Assigned> {

@@ -10,9 +10,11 @@ pub(crate) mod event;
 pub(crate) mod builder;
 pub(crate) mod keyed;
 
+use std::cell::OnceCell;
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::future::poll_fn;
+use std::ops::Range;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -22,6 +24,7 @@ pub use builder::ConsumerBuilder;
 pub use event::{Event, Revoked};
 pub use keyed::{FailedRecord, ForEachKey, ForEachKeyError, KeyedReport, Stop};
 
+use crate::alert::Alert;
 use crate::auth::caller::Permit;
 use crate::auth::resource::{Operation, Resource};
 use crate::config::Start;
@@ -33,7 +36,9 @@ use crate::error::{Error, Result};
 use crate::group::Groups;
 use crate::group::coordinator::Heartbeat;
 use crate::group::part::Part;
+use crate::group::resume::ResumePoints;
 use crate::group::topics::TopicIdPartition;
+use crate::isolation::IsolationLevel;
 use crate::registry::Registry;
 use crate::ring::{Notify, Waiting, arm_all, wait_any};
 use crate::time::Deadline;
@@ -115,11 +120,65 @@ impl Joined {
     fn member(&self) -> &Arc<Part> {
         &self.committer.member
     }
+
+    /// Returns where the group was in partitions without a committed offset, as far as this broker can tell.
+    fn resume_points(&self) -> ResumePoints {
+        let offsets = self.groups.offsets_to_look_at().ok().flatten();
+        offsets.map(|offsets| offsets.resume_points(&self.spec.name)).unwrap_or_default()
+    }
+
+    /// Returns where the group begins in a partition without a committed offset, given the consumer's `start`, the offset
+    /// that this is now, and where the group was before.
+    ///
+    /// `Start::Latest` is for a group that is new: one that returns continues where it was. The other starts name a place,
+    /// so the group goes there, and the records that it skips on the way are reported.
+    fn begin_at(
+        &self,
+        topic: &Topic,
+        place: TopicIdPartition,
+        (start, offset): (Start, Offset),
+        resume: Option<Start>,
+    ) -> Result<Offset> {
+        if start != Start::Latest {
+            if let Some(Start::Offset(was)) = resume {
+                let was = topic.partition(place.1)?.transactions().skip_released(was);
+                self.report_skip(topic, place, was..offset, "it has no committed offset there, and starts after them");
+            }
+            return Ok(offset);
+        }
+        let offset = offset.min(match resume {
+            None => offset,
+            Some(Start::Offset(was)) => was,
+            Some(since) => topic.partition(place.1)?.log().offset_of(since, Default::default())?,
+        });
+        // In a cluster the coordinator does this when it hears where the member began.
+        if let Part::Here(member) = &**self.member() {
+            member.offsets().note_start(&self.spec.name, place, offset);
+        }
+        Ok(offset)
+    }
+
+    fn report_skip(&self, topic: &Topic, place: TopicIdPartition, offsets: Range<Offset>, reason: &'static str) {
+        if !offsets.is_empty() {
+            let partition = TopicPartition { topic: topic.name().clone(), partition: place.1 };
+            let (group, count) = (self.spec.name.clone(), offsets.end - offsets.start);
+            topic.home().alerts.tell(Alert::RecordsSkipped { group, partition, offsets, count, reason });
+        }
+    }
 }
 
 impl Consumer {
     fn new(builder: ConsumerBuilder) -> Result<Self> {
-        let ConsumerBuilder { broker, group, start, mut subscription, visibility, commit_acks, limits } = builder;
+        let ConsumerBuilder {
+            broker,
+            group,
+            start,
+            mut subscription,
+            visibility,
+            isolation_level,
+            commit_acks,
+            limits,
+        } = builder;
         let registry = broker.as_ref().map(|broker| Arc::clone(broker.registry()));
         let group_read = group.iter().map(|spec| Resource::group(spec.name.as_str()));
         let topics_read = subscription.named.iter().map(|named| Resource::topic(named.name()));
@@ -139,8 +198,13 @@ impl Consumer {
             }
             _ => None,
         };
+        let mut fetcher = Fetcher::new(visibility, limits);
+        if isolation_level == IsolationLevel::ReadCommitted {
+            let home = registry.as_deref().map(Registry::home).or(subscription.topics().next().map(Topic::home));
+            fetcher.read_committed(home.and_then(|home| home.transaction_coordinator()));
+        }
         let mut consumer = Self {
-            fetcher: Fetcher::new(visibility, limits),
+            fetcher,
             subscription,
             permit,
             start,
@@ -173,6 +237,7 @@ impl Consumer {
     /// [`Error::NoQuota`] if it may read nothing. (Of a quota that is used up there are no records for a while.)
     /// [`Error::Evicted`] if another consumer took this one's name in the group.
     /// [`Error::Closed`] once the broker is closed, also while waiting. [`Error::Io`].
+    /// [`Error::Unsupported`] for [`IsolationLevel::ReadCommitted`] at an open transaction that nothing can end.
     pub fn poll(&mut self, timeout: Duration) -> Result<Option<Batch<'_>>> {
         let deadline = Deadline::after(timeout);
         loop {
@@ -394,10 +459,11 @@ impl Consumer {
     fn place_granted(&mut self) -> Result<()> {
         let mut assigned = Vec::new();
         let mut placed = Ok(());
+        let resume_points = OnceCell::new();
         for place in std::mem::take(&mut self.granted) {
             match self.subscription.topic(place.0).cloned() {
                 _ if placed.is_err() => self.granted.push(place),
-                Some(topic) => match self.assign(&topic, place) {
+                Some(topic) => match self.assign(&topic, place, &resume_points) {
                     Ok(named) => assigned.push(named),
                     Err(error) => {
                         self.granted.push(place);
@@ -414,7 +480,12 @@ impl Consumer {
         placed
     }
 
-    fn assign(&mut self, topic: &Topic, place: TopicIdPartition) -> Result<(TopicPartition, Offset)> {
+    fn assign(
+        &mut self,
+        topic: &Topic,
+        place: TopicIdPartition,
+        resume_points: &OnceCell<ResumePoints>,
+    ) -> Result<(TopicPartition, Offset)> {
         let partition = topic.partition(place.1)?;
         let log = partition.log();
         let start = || match self.start {
@@ -422,7 +493,7 @@ impl Consumer {
             Start::Offset(offset) => Ok(offset),
             // All that is in there has come since.
             Start::Latest if self.subscription.is_younger(place) => Ok(log.start()),
-            start => log.offset_of(start, self.fetcher.visibility()),
+            start => self.fetcher.offset_of(partition, start),
         };
         let position = match &self.joined {
             None => start()?,
@@ -430,8 +501,16 @@ impl Consumer {
                 (Some(committed), _) => committed,
                 // Where nobody can begin, the group has not begun.
                 (None, Start::Offset(offset)) if log.check_offset(offset).is_err() => offset,
-                // What retention has let go of since is not missed by a group that had not read it.
-                (None, _) => joined.member().begin(place, start)?.max(log.start()),
+                (None, _) => {
+                    let begin = || {
+                        let resume = resume_points.get_or_init(|| joined.resume_points()).of(place);
+                        joined.begin_at(topic, place, (self.start, start()?), resume)
+                    };
+                    let begun = joined.member().begin(place, begin)?;
+                    let deleted = partition.transactions().skip_released(begun)..log.start();
+                    joined.report_skip(topic, place, deleted, "they were deleted before the group read them");
+                    begun.max(log.start())
+                }
             },
         };
         let named = (partition.name().clone(), position);
@@ -590,6 +669,9 @@ impl Consumer {
     }
 
     /// How many records lie between the positions and the ends of the logs.
+    ///
+    /// Transaction markers do not count. With [`IsolationLevel::ReadCommitted`] neither do aborted records, nor those from
+    /// the last stable offset on. To find them, each call reads up to 16 MiB more of a partition that has transactions.
     pub fn lag(&self) -> u64 {
         self.fetcher.lag()
     }

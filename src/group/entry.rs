@@ -36,6 +36,15 @@ pub(crate) struct Committed {
     pub(crate) committed_at: Timestamp,
 }
 
+/// Where a group was in a partition for which it has no commit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Resume {
+    /// At most `i64::MAX`, like every offset.
+    pub(crate) offset: Offset,
+    /// Whether this was a commit. Otherwise the group began there.
+    pub(crate) is_expired: bool,
+}
+
 /// One thing that holds from here on.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Entry {
@@ -43,6 +52,8 @@ pub(crate) enum Entry {
     Commit { key: Key, committed: Option<Committed> },
     /// Until when a group counts as alive; `None`: nobody knows it any more.
     Alive { group: Arc<str>, until: Option<Timestamp> },
+    /// A resume point; `None` removes it. It is stored in the form of `Alive`, which older releases keep and ignore.
+    Resume { key: Key, resume: Option<Resume> },
 }
 
 impl Entry {
@@ -53,6 +64,13 @@ impl Entry {
                 Change { key: commit_key(key), value: committed.as_ref().map(commit_value) }
             }
             Self::Alive { group, until } => Change { key: alive_key(group), value: until.map(alive_value) },
+            Self::Resume { key, resume } => {
+                // F-16
+                let name = format!("\0{:032x}{:08x}{}", key.topic.0, key.partition, key.group);
+                let number =
+                    |it: Resume| if it.is_expired { it.offset.cast_signed() } else { !it.offset.cast_signed() };
+                Change { key: alive_key(&name), value: resume.map(number).map(Timestamp).map(alive_value) }
+            }
         }
     }
 
@@ -69,9 +87,16 @@ impl Entry {
                 Ok(Self::Commit { key, committed })
             }
             ALIVE_KEY => {
-                let group = text(key).ok_or(Strange::Malformed("a group's name is not text"))?.into();
+                let group = text(key).ok_or(Strange::Malformed("a group's name is not text"))?;
                 let until = value.map(decode_alive_value).transpose()?;
-                Ok(Self::Alive { group, until })
+                let resume = until.map(|Timestamp(number)| Resume {
+                    offset: number.max(!number).cast_unsigned(),
+                    is_expired: number >= 0,
+                });
+                Ok(match decode_resume_key(group) {
+                    Some(key) => Self::Resume { key, resume },
+                    None => Self::Alive { group: group.into(), until },
+                })
             }
             found => Err(Strange::Version { found, supported: ALIVE_KEY }),
         }
@@ -122,6 +147,13 @@ fn decode_commit_key(rest: &[u8]) -> Option<Key> {
     let (topic, rest) = rest.split_first_chunk()?;
     let (partition, group) = rest.split_first_chunk()?;
     Some(Key::new(TopicId(u128::from_le_bytes(*topic)), u32::from_le_bytes(*partition), text(group)?))
+}
+
+/// F-16: NUL, topic id and partition in hex, group to the end.
+fn decode_resume_key(name: &str) -> Option<Key> {
+    let (topic, rest) = name.strip_prefix('\0')?.split_at_checked(32)?;
+    let (partition, group) = rest.split_at_checked(8)?;
+    Some(Key::new(TopicId(u128::from_str_radix(topic, 16).ok()?), u32::from_str_radix(partition, 16).ok()?, group))
 }
 
 fn decode_commit_value(value: &[u8], now: Timestamp) -> Result<Committed, Strange> {
@@ -217,6 +249,21 @@ mod tests {
         let alive = Entry::Alive { group: "g".into(), until: Some(Timestamp(258)) };
         let value = vec![1, 0, 2, 1, 0, 0, 0, 0, 0, 0];
         assert_eq!(alive.encode(), Change { key: vec![2, 0, b'g'], value: Some(value) });
+    }
+
+    #[test]
+    fn resume_point_has_the_form_of_an_alive_entry() {
+        // F-16, written down by hand.
+        let name = b"\x02\x00\x000000000000000000000000000000010200000003g";
+        for (is_expired, number) in [(true, 5_i64), (false, -6)] {
+            let entry = Entry::Resume {
+                key: Key::new(TopicId(0x0102), 3, "g"),
+                resume: Some(Resume { offset: 5, is_expired }),
+            };
+            let value = [&[1, 0][..], &number.to_le_bytes()].concat();
+            assert_eq!(Entry::decode(name, Some(&value), Timestamp(0)), Ok(entry.clone()));
+            assert_eq!(entry.encode(), Change { key: name.to_vec(), value: Some(value) });
+        }
     }
 
     #[test]

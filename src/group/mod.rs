@@ -12,6 +12,7 @@ pub(crate) mod assignor;
 #[allow(dead_code, reason = "protocols will tell more of a group than is asked for here")]
 pub(crate) mod coordinator;
 pub(crate) mod entry;
+pub(crate) mod resume;
 pub(crate) mod offsets;
 pub(crate) mod live;
 #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "it is said over the network"))]

@@ -5,13 +5,16 @@ use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::alert::{Alert, Alerts};
 use crate::error::{Error, Result};
-use crate::group::entry::{Entry, Key};
+use crate::group::entry::{Entry, Key, Resume};
+use crate::group::resume::{RESUME_POINTS_MAX, ResumePoints};
 use crate::group::topics::TopicIdPartition;
 use crate::housekeeper::Housekeeper;
 use crate::journal::{Journal, Strange};
 #[cfg(feature = "network")]
 use crate::parcel::Parcel;
+use crate::partition::Partition;
 use crate::registry::Registry;
 use crate::sync::plain::{Mutex, MutexGuard};
 use crate::sync::yield_now;
@@ -35,6 +38,7 @@ pub(crate) struct Offsets {
     /// Guards the table, and the order of table and log (J-1). The pen is taken under it.
     table: Mutex<Table>,
     housekeeper: Arc<Housekeeper>,
+    alerts: Arc<Alerts>,
 }
 
 #[derive(Debug, Default)]
@@ -42,6 +46,7 @@ struct Table {
     commits: BTreeMap<Key, Committed>,
     /// Groups that had a live member when somebody last looked; each counts as alive until then.
     alive_until: BTreeMap<Arc<str>, Timestamp>,
+    resumes: BTreeMap<Key, Resume>,
     /// The latest time of a commit. No later commit is given an earlier one: a clock that was set back would have it
     /// look old as soon as the clock is right again.
     latest: Timestamp,
@@ -110,7 +115,8 @@ impl Offsets {
             Ok(())
         })?;
         let housekeeper = Arc::clone(&registry.home().housekeeper);
-        Ok(Self { journal, clock, table: Mutex::new(table), housekeeper })
+        let alerts = Arc::clone(&registry.home().alerts);
+        Ok(Self { journal, clock, table: Mutex::new(table), housekeeper, alerts })
     }
 
     /// Where a group goes on.
@@ -122,6 +128,23 @@ impl Offsets {
     #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "clients that come by the network ask for it"))]
     pub(crate) fn note_of(&self, group: &str, (topic, partition): TopicIdPartition) -> Option<Committed> {
         self.table.lock().commits.get(&Key::new(topic, partition, group)).cloned()
+    }
+
+    /// Returns where a group was in the partitions for which it has no commit. Looks at every group's.
+    pub(crate) fn resume_points(&self, group: &str) -> ResumePoints {
+        let table = self.table.lock();
+        ResumePoints::new(group, &table.commits, &table.resumes)
+    }
+
+    /// Records where a group began in a partition, unless it has an expired commit there. The group's next synced commit
+    /// makes this durable. A failure is ignored: a full disk must not keep a consumer from reading.
+    pub(crate) fn note_start(&self, group: &str, (topic, partition): TopicIdPartition, offset: Offset) {
+        let (key, resume) = (Key::new(topic, partition, group), Resume { offset, is_expired: false });
+        let mut table = self.table.lock();
+        let is_known = table.resumes.get(&key).is_some_and(|known| known.is_expired || *known == resume);
+        if !is_known && !table.commits.contains_key(&key) {
+            let _ = self.apply(&mut table, vec![Entry::Resume { key, resume: Some(resume) }]);
+        }
     }
 
     /// All groups that have committed anything for one of these topics.
@@ -140,7 +163,8 @@ impl Offsets {
 
     /// All topics that anything is committed for. They may have been deleted since.
     pub(crate) fn topics(&self) -> BTreeSet<TopicId> {
-        self.table.lock().commits.keys().map(|key| key.topic).collect()
+        let table = self.table.lock();
+        table.commits.keys().chain(table.resumes.keys()).map(|key| key.topic).collect()
     }
 
     /// Everything a group has committed. Looks at every group's.
@@ -150,14 +174,53 @@ impl Offsets {
         theirs.map(|(key, committed)| (key.topic, key.partition, committed.clone())).collect()
     }
 
-    /// For each partition that any group has committed in, the least offset that one has.
+    /// For each partition that any group has committed in, the least offset that one has. Commits that hold back
+    /// `until_consumed` retention for nothing but transaction markers and aborted records are moved on first.
     pub(crate) fn passed(&self) -> BTreeMap<TopicIdPartition, Offset> {
+        let is_waiting = |it: &Arc<Partition>| it.log().settings().config().retention.until_consumed;
+        for partition in self.housekeeper.open().into_iter().filter(is_waiting) {
+            if self.pass_unreadable(&partition).is_err() && self.journal.sync_to(self.journal.end()).is_err() {
+                // The table may be ahead of the disk.
+                return BTreeMap::new();
+            }
+        }
         let mut passed = BTreeMap::new();
         for (key, committed) in &self.table.lock().commits {
             let least = passed.entry((key.topic, key.partition)).or_insert(committed.offset);
             *least = (*least).min(committed.offset);
         }
         passed
+    }
+
+    /// Moves commits over the markers and aborted records right behind them, where that frees a segment.
+    ///
+    /// No consumer commits these offsets before it gets another record. Deleting them without moving the commit would leave
+    /// it out of range, and a Kafka client would then reset to the end of the log.
+    fn pass_unreadable(&self, partition: &Partition) -> Result<()> {
+        let (log, index) = (partition.log(), partition.transactions());
+        let (topic, number) = log.place();
+        let commits: Vec<_> = {
+            let table = self.table.lock();
+            let from = table.commits.range(Key::new(topic, number, "")..);
+            let here = from.take_while(|(key, _)| (key.topic, key.partition) == (topic, number));
+            here.map(|(key, committed)| (key.clone(), committed.clone())).collect()
+        };
+        for (key, committed) in commits {
+            let (from, offset) = (committed.offset, index.next_readable(log, committed.offset, usize::MAX));
+            if offset == from || from >= log.start() && !log.has_segment_between(from, offset) {
+                continue;
+            }
+            log.sync_to(offset)?;
+            index.release(log, from..offset);
+            let mut table = self.table.lock();
+            if table.commits.get(&key) == Some(&committed) {
+                let moved = Entry::Commit { key, committed: Some(Committed { offset, ..committed }) };
+                let end = self.apply(&mut table, vec![moved])?;
+                drop(table);
+                self.journal.sync_to(end)?;
+            }
+        }
+        Ok(())
     }
 
     /// Appends commits and returns their end, to be [waited for](Self::journal). [`keep_short`](Self::keep_short) is to be
@@ -210,6 +273,7 @@ impl Offsets {
     /// As an append: it is all there then.
     pub(crate) fn remove_group(&self, group: &str) -> Result<Removed> {
         let mut table = self.table.lock();
+        self.remove_resumes(&mut table, |key, _| &*key.group == group)?;
         let all = table.commits.keys().filter(|key| &*key.group == group).cloned().collect();
         self.remove_keys(&mut table, all)
     }
@@ -220,6 +284,8 @@ impl Offsets {
     /// As [`remove_group`](Self::remove_group).
     pub(crate) fn remove(&self, group: &str, partitions: &[(TopicId, PartitionId)]) -> Result<Removed> {
         let mut table = self.table.lock();
+        let topics: BTreeSet<TopicId> = partitions.iter().map(|(topic, _)| *topic).collect();
+        self.remove_resumes(&mut table, |key, _| &*key.group == group && topics.contains(&key.topic))?;
         let keys = partitions.iter().map(|(topic, partition)| Key::new(*topic, *partition, group));
         let there: BTreeSet<Key> = keys.filter(|key| table.commits.contains_key(key)).collect();
         self.remove_keys(&mut table, there.into_iter().collect())
@@ -231,13 +297,15 @@ impl Offsets {
     /// As [`remove_group`](Self::remove_group).
     pub(crate) fn remove_topic(&self, topic: TopicId) -> Result<Removed> {
         let mut table = self.table.lock();
+        self.remove_resumes(&mut table, |key, _| key.topic == topic)?;
         let from = table.commits.range(Key::new(topic, 0, "")..);
         let all = from.map(|(key, _)| key).take_while(|key| key.topic == topic).cloned().collect();
         self.remove_keys(&mut table, all)
     }
 
     /// Takes out all offsets of groups that have had no live member, and have committed nothing, for `retention`. How
-    /// many offsets that were. Nothing is synced: what a power cut brings back expires again.
+    /// many offsets that were. Nothing is synced: what a power cut brings back expires again. Each offset stays behind as a
+    /// resume point, and each group is reported with an alert.
     ///
     /// Whoever calls this at least sixteen times within `retention` loses no offset of a group early, also if the clock
     /// is set back or the broker was closed meanwhile. A clock that is set forward makes everything older.
@@ -251,6 +319,8 @@ impl Offsets {
         let retention_ms = i64::try_from(retention.as_millis()).unwrap_or(i64::MAX);
         let seen = self.table.lock().last_signs();
         let (live, silent): (Vec<_>, Vec<_>) = seen.into_iter().partition(|(group, _)| is_live(group));
+        let mut unused: BTreeSet<_> = self.table.lock().resumes.keys().map(|key| Arc::clone(&key.group)).collect();
+        unused.retain(|group| !is_live(group));
         let is_over = |sign: Timestamp| now.0.saturating_sub(sign.0) > retention_ms;
 
         let mut table = self.table.lock();
@@ -261,12 +331,30 @@ impl Offsets {
 
         // As they are now: one may have committed since.
         let current = table.last_signs();
-        let mut expired = 0;
+        // A group that has never committed is new when it returns.
+        table.resumes.iter().filter(|(_, resume)| resume.is_expired).for_each(|(key, _)| _ = unused.remove(&key.group));
+        self.remove_resumes(&mut table, |key, _| unused.contains(&key.group) && !current.contains_key(&key.group))?;
+        let mut expired = Vec::new();
         for (group, _) in silent.iter().filter(|(group, _)| current.get(group).is_some_and(|sign| is_over(*sign))) {
-            let theirs = table.commits.keys().filter(|key| key.group == *group).cloned().collect();
-            expired += self.remove_keys(&mut table, theirs)?.offsets;
+            let theirs: Vec<Key> = table.commits.keys().filter(|key| key.group == *group).cloned().collect();
+            let excess = (table.resumes.len() + theirs.len()).saturating_sub(RESUME_POINTS_MAX);
+            if excess > 0 {
+                self.remove_resumes(&mut table, |_, rank| rank < excess)?;
+            }
+            let resumes = theirs.iter().map(|key| {
+                let resume = Resume { offset: table.commits[key].offset, is_expired: true };
+                Entry::Resume { key: key.clone(), resume: Some(resume) }
+            });
+            let resumes = resumes.collect();
+            self.apply(&mut table, resumes)?;
+            expired.push((group.to_string(), self.remove_keys(&mut table, theirs)?.offsets));
         }
-        Ok(expired)
+        drop(table);
+        let offsets = expired.iter().map(|(_, partitions)| partitions).sum();
+        expired
+            .into_iter()
+            .for_each(|(group, partitions)| self.alerts.tell(Alert::OffsetsExpired { group, partitions }));
+        Ok(offsets)
     }
 
     /// The journal that commits go to, to be waited for.
@@ -292,7 +380,7 @@ impl Offsets {
     fn is_mostly_old(&self) -> bool {
         let live = {
             let table = self.table.lock();
-            table.commits.len() + table.alive_until.len()
+            table.commits.len() + table.alive_until.len() + table.resumes.len()
         };
         self.journal.is_mostly_old(live)
     }
@@ -300,18 +388,22 @@ impl Offsets {
     /// Writes the table anew, in the order of its keys. Lets others go first before each portion.
     pub(crate) fn rewrite(&self, mut let_others_go: impl FnMut()) -> Result<()> {
         let (mut commit, mut group): (Option<Key>, Option<Arc<str>>) = (None, None);
+        let mut resume: Option<Key> = None;
         self.journal.rewrite(|| {
             let_others_go();
             let table = self.table.lock();
             let commits = portion(&table.commits, &mut commit, ENTRIES_PER_PORTION);
             let groups = portion(&table.alive_until, &mut group, ENTRIES_PER_PORTION - commits.len());
-            let is_last = commits.len() + groups.len() < ENTRIES_PER_PORTION;
+            let room = ENTRIES_PER_PORTION - commits.len() - groups.len();
+            let resumes = portion(&table.resumes, &mut resume, room);
+            let is_last = resumes.len() < room;
+            let resumes = resumes.into_iter().map(|(key, it)| Entry::Resume { key: key.clone(), resume: Some(*it) });
             let commits = commits
                 .into_iter()
                 .map(|(key, committed)| Entry::Commit { key: key.clone(), committed: Some(committed.clone()) });
             let groups =
                 groups.into_iter().map(|(group, until)| Entry::Alive { group: Arc::clone(group), until: Some(*until) });
-            self.journal.append(commits.chain(groups).map(|entry| entry.encode()))?;
+            self.journal.append(commits.chain(groups).chain(resumes).map(|entry| entry.encode()))?;
             // Else this thread has it again before one that waits has woken.
             MutexGuard::unlock_fair(table);
             Ok(if is_last { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
@@ -323,6 +415,13 @@ impl Offsets {
         let end = self.journal.append(entries.iter().map(Entry::encode))?;
         entries.into_iter().for_each(|entry| table.read(entry));
         Ok(end)
+    }
+
+    /// Removes the resume points that are chosen by their key or their rank in the table.
+    fn remove_resumes(&self, table: &mut Table, is_chosen: impl Fn(&Key, usize) -> bool) -> Result<()> {
+        let chosen = table.resumes.keys().zip(0..).filter(|(key, rank)| is_chosen(key, *rank));
+        let entries = chosen.map(|(key, _)| Entry::Resume { key: key.clone(), resume: None }).collect();
+        self.apply(table, entries).map(drop)
     }
 
     /// Takes commits out, and what is noted of groups that have no other.
@@ -361,6 +460,8 @@ impl Table {
             Entry::Commit { key, committed: None } => _ = self.commits.remove(&key),
             Entry::Alive { group, until: Some(until) } => _ = self.alive_until.insert(group, until),
             Entry::Alive { group, until: None } => _ = self.alive_until.remove(&group),
+            Entry::Resume { key, resume: Some(resume) } => _ = self.resumes.insert(key, resume),
+            Entry::Resume { key, resume: None } => _ = self.resumes.remove(&key),
         }
     }
 

@@ -100,7 +100,8 @@ impl Seat {
                 (Errand::Subscribe(topics), Reader::Member(member)) => member.subscribe(topics.clone())?,
                 (Errand::Release(places), Reader::Member(member)) => member.release(places),
                 (Errand::Begin(place, offset), Reader::Member(member)) => {
-                    member.begin(*place, || Ok(*offset))?;
+                    let begun = member.begin(*place, || Ok(*offset))?;
+                    member.offsets().note_start(member.group(), *place, begun);
                 }
                 (_, Reader::Sole(_)) => {}
             }

@@ -254,7 +254,6 @@ impl Log {
     }
 
     /// Whether a whole segment lies between the two.
-    #[cfg(feature = "network")]
     pub(crate) fn has_segment_between(&self, from: Offset, to: Offset) -> bool {
         self.segments.base_of(to) > self.segments.base_of(from)
     }

@@ -17,6 +17,7 @@ use std::time::Duration;
 use crate::batch::{BatchError, BatchView, has_producer};
 use crate::config::{Acks, Visibility};
 use crate::error::{Damage, Error, Result};
+use crate::isolation::index::TransactionIndex;
 use crate::log::fence::Fence;
 use crate::log::remote::Remote;
 use crate::log::segments::Freed;
@@ -87,6 +88,7 @@ struct Shared {
     refused: Counter,
     skipped: Counter,
     bytes_read: Counter,
+    transactions: TransactionIndex,
 }
 
 /// A task's wait for an offset to reach the disk.
@@ -221,6 +223,7 @@ impl Appender {
     fn append_once(&mut self, appending: Appending<'_>) -> Result<Offset> {
         let invalid = |error: BatchError| Error::InvalidRecord { what: error.to_string() };
         let batch = BatchView::parse(appending.bytes).map_err(invalid)?;
+        self.shared.transactions.note(&batch);
         #[cfg(feature = "network")]
         if self.log.is_replica() {
             self.producers.states.transactions.judge(&batch, self.log.partition())?;
@@ -392,6 +395,7 @@ impl Partition {
             refused: Counter::new(),
             skipped: Counter::new(),
             bytes_read: Counter::new(),
+            transactions: TransactionIndex::new(),
         });
         let (log_too, shared_too) = (Arc::clone(&log), Arc::clone(&shared));
         let appender = Appender { log: log_too, writer, shared: shared_too, producers, is_closed: false, again: None };
@@ -674,6 +678,11 @@ impl Partition {
             Visibility::Durable if self.replicated.is_none() => self.log().flush().synced(),
             Visibility::Durable => &self.shared.appended,
         }
+    }
+
+    /// Returns the index of its transaction markers and aborted records.
+    pub(crate) fn transactions(&self) -> &TransactionIndex {
+        &self.shared.transactions
     }
 
     /// Notes that offsets were passed over.

@@ -79,6 +79,7 @@ impl Partition {
             if offsets.is_empty() {
                 return Ok(());
             }
+            BatchView::parse(appending.bytes).iter().for_each(|batch| self.transactions().note(batch));
             appender.writer.append(appending).map(drop)
         })
     }

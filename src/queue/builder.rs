@@ -1,5 +1,6 @@
 //! Setting a queue up, and finding the one that is open already.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -8,7 +9,7 @@ use crate::auth::caller::Caller;
 use crate::auth::resource::{Operation, Resource};
 use crate::broker::Broker;
 use crate::config::Want;
-use crate::config::{Acks, TopicConfig};
+use crate::config::{Acks, Start, TopicConfig};
 use crate::error::{Error, Result};
 use crate::group::offsets::Commit;
 use crate::queue::backoff::Backoff;
@@ -129,6 +130,7 @@ impl QueueBuilder {
     }
 
     /// The topic whose records are the jobs. It must exist. More than one may be given; they take turns.
+    /// Records of a transaction become jobs when it commits, and never if it aborts.
     ///
     /// A queue that is new begins at the first record there is. One whose name a consumer group had, or whose group was
     /// [reset](crate::GroupHandle::reset), begins where that has committed, and whatever was acked beyond is forgotten.
@@ -274,6 +276,10 @@ impl QueueBuilder {
         let membership = self.broker.all_groups().take(&self.name)?;
         let table = Directory::table(opened, &self.broker, &self.name)?;
         let committed = membership.committed();
+        let resume_points = LazyCell::new(|| {
+            let offsets = self.broker.all_groups().offsets_to_look_at().ok().flatten();
+            offsets.map(|offsets| offsets.resume_points(&self.name)).unwrap_or_default()
+        });
         let mut taken_over = Vec::new();
         let mut lines = Vec::new();
         for topic in &sources {
@@ -285,12 +291,18 @@ impl QueueBuilder {
                     table.note(row, &[Note::Begin(*offset)])?;
                     taken_over.push(Commit { topic: topic.id(), partition, offset: *offset });
                 }
+                let expired = match committed.is_none().then(|| resume_points.of((topic.id(), partition))) {
+                    Some(Some(Start::Offset(offset))) => Some(offset),
+                    _ => None,
+                };
                 let spec = LineSpec {
+                    queue: self.name.clone(),
                     topic: topic.clone(),
                     partition,
                     table: Arc::clone(&table),
                     row,
                     committed,
+                    expired,
                     deliveries_max: settings.max_deliveries.unwrap_or(u32::MAX),
                     window: settings.max_in_flight,
                 };

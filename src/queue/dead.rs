@@ -122,7 +122,7 @@ impl DeadLetters {
             let partition = opened.topic.partition(partition)?;
             // Letters that a power cut can take back are not letters yet.
             partition.log().sync_to(partition.log().end())?;
-            let mut reader = Reader::new(Arc::clone(partition), table.saved(*row).base());
+            let mut reader = Reader::new(self.registry.home(), Arc::clone(partition), table.saved(*row).base());
             while sent < max {
                 let most = usize::try_from(max - sent).unwrap_or(usize::MAX).min(BACK_AT_ONCE);
                 let before = reader.position();

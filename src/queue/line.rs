@@ -3,15 +3,19 @@
 //! Locks, outermost first: the reader or the order of commits, the jobs, the journal's table. Nothing waits for the disk under the jobs' lock:
 //! what is noted goes to the page cache, and who wants it on the disk waits for that without a lock.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::alert::Alert;
 use crate::error::{Error, Result};
 use crate::group::offsets::Commit;
 use crate::group::sole::Sole;
+use crate::isolation::index::{Counted, LAG_SCAN_BYTES};
 use crate::log::Log;
+use crate::metrics::Counter;
 use crate::partition::Partition;
-use crate::queue::reader::{Located, Read, Reader, wants_sync};
+use crate::queue::reader::{DELETED, Located, Read, Reader, wants_sync};
 use crate::queue::saved::{Note, Rest, Tries};
 use crate::queue::state::{Count, Fate, Reason, State};
 use crate::queue::table::{RowId, Table};
@@ -30,6 +34,7 @@ pub(crate) const BY_QUEUE: &str = "headwater.queue";
 
 /// One partition's jobs.
 pub(crate) struct Line {
+    queue: String,
     topic: Topic,
     partition: Arc<Partition>,
     table: Arc<Table>,
@@ -41,6 +46,7 @@ pub(crate) struct Line {
     committing: Mutex<()>,
     reader: Mutex<Reader>,
     jobs: Mutex<Jobs>,
+    skipped: Counter,
 }
 
 struct Jobs {
@@ -51,12 +57,15 @@ struct Jobs {
 
 /// What a line is made of.
 pub(crate) struct LineSpec {
+    pub(crate) queue: String,
     pub(crate) topic: Topic,
     pub(crate) partition: PartitionId,
     pub(crate) table: Arc<Table>,
     pub(crate) row: RowId,
     /// What the group has committed.
     pub(crate) committed: Option<Offset>,
+    /// Where the group was before its offsets expired.
+    pub(crate) expired: Option<Offset>,
     pub(crate) deliveries_max: u32,
     pub(crate) window: usize,
 }
@@ -97,16 +106,38 @@ pub(crate) struct Burial {
 impl Line {
     /// Goes on from what the journal and the group know.
     pub(crate) fn open(spec: LineSpec) -> Result<Self> {
-        let LineSpec { topic, partition, table, row, committed, deliveries_max, window } = spec;
+        let LineSpec { queue, topic, partition, table, row, committed, expired, deliveries_max, window } = spec;
         let partition = Arc::clone(topic.partition(partition)?);
         let mut saved = table.saved(row);
-        saved.add(&Note::Base(committed.unwrap_or(0).max(partition.log().start())));
+        let start = partition.log().start();
+        // A new queue has missed nothing.
+        let was = committed.or(expired).or((saved.base() > 0).then_some(0)).map_or(start, |was| was.max(saved.base()));
+        let deleted = partition.transactions().skip_released(was)..start;
+        let missed = saved.undone_in(&deleted);
+        saved.add(&Note::Base(committed.unwrap_or(0).max(start)));
         let state = State::new(saved, deliveries_max);
-        let reader = Reader::new(Arc::clone(&partition), state.next());
+        let reader = Reader::new(topic.home(), Arc::clone(&partition), state.next());
         let clock = topic.home().clock.clone();
         let jobs = Mutex::new(Jobs { state, committed });
         let (reader, committing) = (Mutex::new(reader), Mutex::new(()));
-        Ok(Self { topic, partition, table, row, clock, window, committing, reader, jobs })
+        let skipped = Counter::new();
+        let line = Self { queue, topic, partition, table, row, clock, window, committing, reader, jobs, skipped };
+        line.report_skip(deleted, missed, DELETED);
+        Ok(line)
+    }
+
+    /// Counts `count` jobs among `offsets` that the queue will never deliver, and raises an alert.
+    fn report_skip(&self, offsets: Range<Offset>, count: u64, reason: &'static str) {
+        if count > 0 {
+            self.skipped.add(count);
+            let (group, partition) = (self.queue.clone(), self.partition.name().clone());
+            self.topic.home().alerts.tell(Alert::RecordsSkipped { group, partition, offsets, count, reason });
+        }
+    }
+
+    /// Returns how many jobs were skipped.
+    pub(crate) fn skipped(&self) -> u64 {
+        self.skipped.value()
     }
 
     pub(crate) fn topic(&self) -> &Topic {
@@ -185,7 +216,12 @@ impl Line {
             log.sync_to(log.end())?;
         }
         let before = reader.position();
-        let Read { records, position } = reader.read(room.min(READ_MAX))?;
+        let read = reader.read(room.min(READ_MAX));
+        for (offsets, reason) in reader.take_skipped() {
+            let count = self.jobs.lock().state.undone_in(&offsets);
+            self.report_skip(offsets, count, reason);
+        }
+        let Read { records, position } = read?;
         let (now, wall) = (self.clock.uptime(), self.clock.now());
         let mut jobs = self.jobs.lock();
         for record in records {
@@ -197,7 +233,11 @@ impl Line {
 
     /// Whether a [`take`](Self::take) or a burial would find something to do now.
     pub(crate) fn has_work(&self) -> bool {
-        let is_waiting = self.partition.log().remote().is_some() && self.reader.lock().is_waiting();
+        let is_waiting = match self.partition.log().remote() {
+            Some(_) => self.reader.lock().is_waiting(),
+            // Whoever has the lock may be waiting for the disk.
+            None => self.reader.try_lock().is_some_and(|reader| reader.is_waiting()),
+        };
         let jobs = self.jobs.lock();
         let is_due = jobs.state.next_tick().is_some_and(|due| due <= self.clock.uptime());
         let is_gone = self.topic.check_open().is_err();
@@ -209,6 +249,11 @@ impl Line {
     /// When something is to be done without anybody's doing, by the clock's uptime.
     pub(crate) fn next_tick(&self) -> Option<Duration> {
         self.jobs.lock().state.next_tick()
+    }
+
+    /// As [`State::next_dead_letter`].
+    pub(crate) fn next_dead_letter(&self) -> Option<Duration> {
+        self.jobs.lock().state.next_dead_letter()
     }
 
     /// The log, and how far it is to be synced before a [`take`](Self::take) can read on without waiting for the disk.
@@ -336,7 +381,16 @@ impl Line {
     /// How many jobs are in which phase, and how many records were not read yet.
     pub(crate) fn count(&self) -> (Count, u64) {
         let (jobs, _) = self.ticked();
-        (jobs.state.count(), self.unread(&jobs))
+        let (count, next) = (jobs.state.count(), jobs.state.next());
+        drop(jobs);
+        (count, self.committed_from(next))
+    }
+
+    /// Counts the committed records from `offset` on. It may read the log, so call it without the jobs' lock.
+    fn committed_from(&self, offset: Offset) -> u64 {
+        let log = self.partition.log();
+        let offsets = offset.max(log.start())..log.visible_end(Default::default());
+        self.partition.transactions().lag(log, offsets, Counted::Committed)
     }
 
     /// When the oldest record was created that is not done with.
@@ -353,10 +407,11 @@ impl Line {
         };
         let log = self.partition.log();
         // Figures wait for no other host.
-        if log.remote().is_some() {
+        if log.remote().is_some() || self.committed_from(next) == 0 {
             return Ok(None);
         }
-        log.time_of_next(next.max(log.start()), log.visible_end(Default::default()))
+        let next = self.partition.transactions().next_readable(log, next.max(log.start()), LAG_SCAN_BYTES);
+        log.time_of_next(next, log.visible_end(Default::default()))
     }
 
     /// The jobs as they are now, and when that is.

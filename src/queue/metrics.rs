@@ -8,7 +8,8 @@ use std::time::Duration;
 #[non_exhaustive]
 pub struct QueueMetrics {
     /// Jobs that can be taken now: those that wait for a worker, and records that were not read yet. Records that were
-    /// already done with before the queue was opened count until they are read.
+    /// already done with before the queue was opened count until they are read. Transaction markers, aborted records
+    /// and those from an open transaction on do not count.
     pub ready: u64,
     /// Jobs in workers' hands.
     pub in_flight: u64,
@@ -29,6 +30,9 @@ pub struct QueueMetrics {
     pub acked: u64,
     /// Deliveries that were not answered in time since then.
     pub expired: u64,
+    /// Jobs that retention deleted before they were delivered, or that were skipped as corrupt: found since then, or when
+    /// the queue was opened. Each range is also an [`Alert::RecordsSkipped`](crate::Alert::RecordsSkipped).
+    pub skipped: u64,
     /// Dead letters written since then.
     pub dead_lettered: u64,
     /// Dead letters that could not be written at once since then: their jobs wait, and it is tried again.

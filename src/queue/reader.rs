@@ -1,11 +1,14 @@
 //! From a partition's log to jobs: the records that are on the disk, one after the other, each bound to its segment.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
+use crate::isolation::filter::ReadCommittedFilter;
 use crate::log::{Cursor, Fetched, Log};
 use crate::partition::Partition;
 use crate::record::{RawHeaders, RecordView};
+use crate::topic::Home;
 use crate::types::{Offset, Timestamp};
 
 /// Where a record lies: in a segment that stays mapped for as long. Nothing of it is copied.
@@ -76,14 +79,20 @@ impl Located {
     }
 }
 
-/// A place in a partition's log.
+/// A place in a partition's log. It reads committed records only.
 pub(crate) struct Reader {
     partition: Arc<Partition>,
     cursor: Cursor,
+    filter: ReadCommittedFilter,
+    /// Offsets that were skipped since they were last [taken](Self::take_skipped), and why.
+    skipped: Vec<(Range<Offset>, &'static str)>,
     position: Offset,
     /// A batch that was fetched and is not yet read to its end.
     rest: Option<Arc<Fetched>>,
 }
+
+/// Why a queue skips the jobs before the log start.
+pub(crate) const DELETED: &str = "they were deleted before the queue delivered them";
 
 /// What a read has found.
 pub(crate) struct Read {
@@ -93,10 +102,11 @@ pub(crate) struct Read {
 }
 
 impl Reader {
-    pub(crate) fn new(partition: Arc<Partition>, position: Offset) -> Self {
+    pub(crate) fn new(home: &Home, partition: Arc<Partition>, position: Offset) -> Self {
         let mut cursor = Cursor::new(Arc::clone(partition.log()), position);
         cursor.resume();
-        Self { partition, cursor, position, rest: None }
+        let filter = ReadCommittedFilter::new(home.transaction_coordinator());
+        Self { partition, cursor, filter, skipped: Vec::new(), position, rest: None }
     }
 
     /// The next offset to be read.
@@ -104,9 +114,16 @@ impl Reader {
         self.position
     }
 
-    /// Whether the next records are still on their way from another host.
+    /// Whether the next records are still on their way from another host, or held back by an open transaction.
     pub(crate) fn is_waiting(&self) -> bool {
-        self.rest.is_none() && !self.cursor.has_received()
+        let log = self.partition.log();
+        let has_news = self.filter.blocked_has_news(log, &self.cursor);
+        self.rest.is_none() && !has_news.unwrap_or_else(|| log.remote().is_none() || self.cursor.has_received())
+    }
+
+    /// Returns the offsets that reads have skipped since the last call, each range with the reason.
+    pub(crate) fn take_skipped(&mut self) -> Vec<(Range<Offset>, &'static str)> {
+        std::mem::take(&mut self.skipped)
     }
 
     /// The next records that are on the disk, `max` of them at most and of one batch.
@@ -142,17 +159,23 @@ impl Reader {
 
     fn fetch(&mut self) -> Result<Option<Fetched>> {
         let log = self.partition.log();
-        if self.position < log.start() {
-            self.position = log.start();
+        let start = log.start();
+        if self.position < start {
+            let from = self.position.max(self.cursor.position().min(start));
+            self.skipped.push((self.partition.transactions().skip_released(from)..start, DELETED));
+            self.position = start;
             self.cursor.seek(self.position);
         }
-        let fetched = self.cursor.next_when_repaired(log.durable_end());
-        for damage in self.cursor.take_skipped() {
+        let fetched = self.filter.next(log, &mut self.cursor, log.durable_end());
+        for damage in self.cursor.take_skipped().into_iter().chain(self.filter.take_skipped()) {
+            self.skipped.push((damage.from..damage.to, "the log is corrupt there"));
             self.partition.count_skipped(damage.to - damage.from);
             self.position = self.position.max(damage.to);
         }
         match fetched {
-            // Retention was quicker: the next call begins where the log does.
+            // Retention was quicker.
+            Err(Error::OffsetOutOfRange { .. }) if self.position < log.start() => self.fetch(),
+            // The same on another node: the next call begins where the log does.
             Err(Error::OffsetOutOfRange { first, .. }) if self.position < first => Ok(None),
             Ok(None) => {
                 // Behind what compaction has let go at the end of a segment, too.

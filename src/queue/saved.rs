@@ -118,6 +118,13 @@ impl Saved {
         self.done.len()
     }
 
+    /// Counts the offsets in a range that are not done.
+    pub(crate) fn undone_in(&self, offsets: &Range<Offset>) -> u64 {
+        let (start, end) = (offsets.start.max(self.base), offsets.end);
+        let done: u64 = self.done.iter().map(|done| done.end.min(end).saturating_sub(done.start.max(start))).sum();
+        end.saturating_sub(start) - done
+    }
+
     /// Adds what a note says.
     pub(crate) fn add(&mut self, note: &Note) {
         match note {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::config::Acks;
 use crate::error::{Error, Result};
 use crate::group::sole::Sole;
+use crate::log::worker::Worker;
 use crate::metrics::Counter;
 use crate::partition::{Holder, Partition};
 use crate::queue::backoff::Backoff;
@@ -23,6 +24,8 @@ use crate::types::{Offset, TopicName};
 
 /// After which a dead letter that was refused is tried again.
 const BURIAL_RETRY: Duration = Duration::from_secs(1);
+/// How long the timer leaves a dead letter to the next `take`.
+const TIMER_DELAY: Duration = Duration::from_millis(250);
 /// Dead letters that are written on the way to a job.
 const BURIALS_MAX: usize = 16;
 
@@ -53,6 +56,10 @@ pub(crate) struct Shared {
     changed: Notify,
     /// The earliest moment at which waiting tasks will be woken. Guards only itself.
     wake_at: Mutex<Option<Duration>>,
+    /// Writes the dead letters that become due while no worker calls `take`. It has a thread only after a last delivery.
+    timer: Worker<Weak<Shared>>,
+    /// When the timer fires next, in the clock's uptime. Guards only itself.
+    timer_at: Mutex<Option<Duration>>,
     counters: Arc<Counters>,
 }
 
@@ -99,6 +106,8 @@ impl Shared {
             turn: AtomicUsize::new(0),
             changed: Notify::new(),
             wake_at: Mutex::new(None),
+            timer: Worker::new("headwater-queue", |this: Weak<Self>| this.upgrade().iter().for_each(Self::on_timer)),
+            timer_at: Mutex::new(None),
             counters: Arc::new(Counters {
                 delivered: Counter::new(),
                 acked: Counter::new(),
@@ -118,7 +127,7 @@ impl Shared {
 
     /// Hands out what is ready now. What is wrong with one partition, or with the dead letters, is told when the others
     /// have nothing to give.
-    pub(crate) fn take_now(&self, max: usize) -> Result<Vec<Job>> {
+    pub(crate) fn take_now(self: &Arc<Self>, max: usize) -> Result<Vec<Job>> {
         self.home.check_open()?;
         let mut problem = self.bury_doomed().err();
         let mut jobs = Vec::new();
@@ -138,12 +147,44 @@ impl Shared {
             // Those too that were found to be doomed just now.
             problem = problem.or(self.bury_doomed().err());
         }
+        if problem.is_some() || jobs.iter().any(|job| self.is_last(job.taken.delivery)) {
+            self.set_timer();
+        }
         self.counters.delivered.add(jobs.len() as u64);
         // For those who answer, too: each job was taken before.
         self.table.tidy();
         match problem {
             Some(error) if jobs.is_empty() => Err(error),
             _ => Ok(jobs),
+        }
+    }
+
+    fn is_last(&self, delivery: u32) -> bool {
+        self.settings.max_deliveries.is_some_and(|max| delivery >= max)
+    }
+
+    /// Arms the timer for the next job that may become a dead letter without a worker's call.
+    fn set_timer(self: &Arc<Self>) {
+        if self.dead.is_none() || !self.home.fs.allows_threads() || self.clock().is_manual() {
+            return;
+        }
+        let Some(next) = self.lines.iter().filter_map(Line::next_dead_letter).min() else { return };
+        let now = self.clock().uptime();
+        let next = next.max(now).saturating_add(TIMER_DELAY);
+        let (mut timer_at, due) = (self.timer_at.lock(), Deadline::after(next - now));
+        // If no thread can be started, the next `take` writes the dead letter.
+        if timer_at.is_none_or(|at| next < at) && self.timer.submit_at(due, Arc::downgrade(self)).is_ok() {
+            *timer_at = Some(next);
+        }
+    }
+
+    fn on_timer(self: &Arc<Self>) {
+        // Otherwise an earlier deadline has replaced this one.
+        let is_due = self.timer_at.lock().take_if(|at| *at <= self.clock().uptime()).is_some();
+        if is_due && self.home.check_open().is_ok() {
+            // A failure is counted, and tried again after `BURIAL_RETRY`.
+            let _ = self.bury_doomed();
+            self.set_timer();
         }
     }
 
@@ -257,10 +298,13 @@ impl Shared {
     }
 
     /// A worker has let go of a job without a word. Nothing is written: what has to be known was when it was taken.
-    pub(crate) fn drop_job(&self, Place { line, answered }: Place) {
+    pub(crate) fn drop_job(self: &Arc<Self>, Place { line, answered }: Place) {
         // A job that is dropped rests, so that one at which workers panic does not keep them busy.
         let rested = self.lines[line].rest(answered, self.backoff(answered.delivery), Reason::Dropped);
         debug_assert!(rested.is_ok(), "nothing is written when a job is dropped: {rested:?}");
+        if self.is_last(answered.delivery) {
+            self.set_timer();
+        }
         self.changed.notify_all();
     }
 
@@ -285,10 +329,13 @@ impl Shared {
         self.bury(line, Some(answered.offset))?.map_or(Ok(()), |end| self.wait_for(end))
     }
 
-    pub(crate) fn extend(&self, Place { line, answered }: Place, by: Duration) -> Result<()> {
+    pub(crate) fn extend(self: &Arc<Self>, Place { line, answered }: Place, by: Duration) -> Result<()> {
         let line = &self.lines[line];
         if !line.extend(answered, by) {
             return Err(line.expired(self.name(), answered.offset));
+        }
+        if self.is_last(answered.delivery) {
+            self.set_timer();
         }
         // Who waits may wait for a later moment.
         self.changed.notify_all();
@@ -377,6 +424,7 @@ impl Gauge {
             metrics.dead_waiting += count.doomed;
             metrics.done_beyond_prefix += count.done_beyond;
             metrics.expired += count.expired;
+            metrics.skipped += line.skipped();
             metrics.partitions_full += usize::from(line.is_full());
             // What cannot be read is told to those who take.
             oldest = oldest.into_iter().chain(line.oldest().ok().flatten()).min();

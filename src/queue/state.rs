@@ -17,6 +17,7 @@
 //! Time is an argument: what a clock says that only goes forward.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use crate::queue::saved::{Note, Saved, Tries};
@@ -137,6 +138,11 @@ impl<R> State<R> {
         (self.next..).find(|offset| !self.saved.is_done(*offset)).unwrap_or(self.next)
     }
 
+    /// Counts the offsets of a range from `next` on that were not done before the queue was opened.
+    pub(crate) fn undone_in(&self, offsets: &Range<Offset>) -> u64 {
+        self.saved.undone_in(offsets)
+    }
+
     /// Everything before it is done with.
     pub(crate) fn prefix(&self) -> Offset {
         self.jobs.first_key_value().map_or(self.next, |(offset, _)| *offset)
@@ -192,6 +198,13 @@ impl<R> State<R> {
     /// When the next [`tick`](Self::tick) has something to do.
     pub(crate) fn next_tick(&self) -> Option<Duration> {
         self.places.timers.first().map(|(time, _)| *time)
+    }
+
+    /// Returns the earliest time at which a job may have to become a dead letter although no worker answers. O(jobs).
+    pub(crate) fn next_dead_letter(&self) -> Option<Duration> {
+        let is_last = |offset| self.is_used_up(offset) || matches!(self.phase(offset), Phase::Doomed { .. });
+        let timer = || self.places.timers.iter().find(|(_, offset)| is_last(*offset)).map(|(time, _)| *time);
+        self.places.doomed.first().map(|_| Duration::ZERO).or_else(timer)
     }
 
     /// The oldest jobs that may be taken, and the numbers their deliveries would have.

@@ -55,6 +55,11 @@ pub(super) const FAMILIES: &[Family] = &[
         "Members of groups that were silent too long",
         Broker(|it| Some(float(it.members_evicted))),
     ),
+    counter(
+        "headwater_records_skipped_total",
+        "Records that groups and queues skipped without reading them",
+        Broker(|it| Some(float(it.records_skipped))),
+    ),
     counter("kafka_server_brokertopicmetrics_messagesin_total", "Records appended", Topic(|it| it.records_appended)),
     counter(
         "kafka_server_brokertopicmetrics_bytesin_total",
@@ -122,6 +127,11 @@ pub(super) const FAMILIES: &[Family] = &[
     counter("headwater_queue_delivered_total", "Deliveries", Queue(|it| Some(float(it.delivered)))),
     counter("headwater_queue_acked_total", "Jobs acked", Queue(|it| Some(float(it.acked)))),
     counter("headwater_queue_expired_total", "Deliveries not answered in time", Queue(|it| Some(float(it.expired)))),
+    counter(
+        "headwater_queue_skipped_total",
+        "Jobs deleted or corrupt before delivery",
+        Queue(|it| Some(float(it.skipped))),
+    ),
     counter("headwater_queue_dead_lettered_total", "Dead letters written", Queue(|it| Some(float(it.dead_lettered)))),
     counter(
         "headwater_queue_dead_letters_refused_total",

@@ -24,6 +24,7 @@ use crate::error::Result;
 use crate::group::coordinator::GroupState;
 use crate::group::live::Look;
 use crate::group::topics::TopicIdPartition;
+use crate::isolation::index::{Counted, LAG_SCAN_BYTES};
 use crate::log::fence::Fence;
 use crate::memory;
 use crate::meta::Entry;
@@ -58,6 +59,8 @@ pub struct Snapshot {
     pub ports: Vec<PortSnapshot>,
     /// Members of groups that were evicted since the broker was opened.
     pub members_evicted: u64,
+    /// Records that groups and queues have [skipped](crate::Alert::RecordsSkipped) since the broker was opened.
+    pub records_skipped: u64,
 }
 
 /// Something that keeps a broker from serving everybody. Printed, it says what, in a sentence.
@@ -175,7 +178,8 @@ pub struct GroupPartition {
     pub partition: TopicPartition,
     /// The next offset that the group has not done with: what it has committed, or else where it began.
     pub offset: Offset,
-    /// How many records lie between that and the end of the log; `None` while nobody has opened the topic.
+    /// How many records lie between that and the end of the log, without transaction markers and aborted records; `None`
+    /// while nobody has opened the topic.
     pub lag: Option<u64>,
     /// How long ago the oldest of them was created, by its timestamp and the broker's clock. `None` where there is
     /// none, and where it cannot be read.
@@ -227,6 +231,7 @@ impl Broker {
     ///
     /// It holds nobody up and opens no topic: locks are taken for as long as it takes to copy what they guard. It costs
     /// about a microsecond for each partition, committed offset and connection, and reads one batch where a group is behind.
+    /// In a partition with transactions it also reads up to 16 MiB of a backlog that no earlier call has seen.
     /// The parts are looked at one after the other, so they may differ by what has happened meanwhile.
     ///
     /// ```
@@ -297,6 +302,7 @@ impl Broker {
             memory_topics: self.memory_metrics(),
             ports: self.ports().into_iter().filter_map(PortSnapshot::new).collect(),
             members_evicted: home.alerts.evicted(),
+            records_skipped: home.alerts.skipped(),
         }
     }
 
@@ -359,17 +365,15 @@ impl Broker {
         names: &BTreeMap<TopicId, TopicName>,
         open: Option<&Arc<Partition>>,
     ) -> Option<GroupPartition> {
-        let log = open.map(|partition| partition.log());
-        let end = log.map(|log| log.visible_end(Visibility::Committed));
+        let open = open.map(|open| (open.log(), open.transactions(), open.log().visible_end(Visibility::Committed)));
         // What cannot be read is told to those who read; and no other host is waited for.
-        let next = log
-            .filter(|log| log.remote().is_none())
-            .zip(end)
-            .and_then(|(log, end)| log.time_of_next(offset.max(log.start()), end).ok().flatten());
+        let next = open.filter(|(log, ..)| log.remote().is_none()).and_then(|(log, index, end)| {
+            log.time_of_next(index.next_readable(log, offset.max(log.start()), LAG_SCAN_BYTES), end).ok().flatten()
+        });
         Some(GroupPartition {
             partition: TopicPartition { topic: names.get(&topic)?.clone(), partition },
             offset,
-            lag: end.map(|end| end.saturating_sub(offset)),
+            lag: open.map(|(log, index, end)| index.lag(log, offset..end, Counted::NotAborted)),
             oldest_unread_age: next.map(|time| self.registry().home().clock.since(time)),
         })
     }

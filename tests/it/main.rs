@@ -30,6 +30,7 @@ mod queue;
 mod regression;
 mod retention;
 mod segment;
+mod skips;
 mod subscription;
 mod ticket;
 mod topic;

@@ -28,6 +28,7 @@ mod cluster;
 mod dashboard;
 mod faults;
 mod hostile;
+mod isolation;
 mod login;
 mod observe;
 mod port;

@@ -9,7 +9,9 @@ use crate::cluster::{Answer, FIND_COORDINATOR, INIT_PRODUCER_ID, Known, ask, bat
 use crate::support::until;
 
 const ADD_PARTITIONS_TO_TXN: i16 = 24;
+const ADD_OFFSETS_TO_TXN: i16 = 25;
 const END_TXN: i16 = 26;
+const TXN_OFFSET_COMMIT: i16 = 28;
 const INVALID_TXN_STATE: i64 = 48;
 /// Of a node that does not lead or coordinate now, or of a producer's last transaction, which is being ended.
 const TRY_AGAIN: [i64; 8] = [3, 5, 6, 7, 14, 15, 16, 51];
@@ -125,6 +127,15 @@ impl Loader {
         });
         *sent += u32::from(code == 0);
         code
+    }
+
+    /// Adds an offset of partition 0 of a topic to its transaction, for a group; the code.
+    pub(crate) fn commit_offset(&self, group: &str, topic: &str, offset: u64) -> i64 {
+        assert_eq!(self.ask(ADD_OFFSETS_TO_TXN, &[self.named(), text(group)].concat(), |_| {}).0, 0);
+        let producer = [&self.id.to_be_bytes()[..], &self.epoch.to_be_bytes()].concat();
+        let place = [&1_u32.to_be_bytes()[..], &text(topic), &1_u32.to_be_bytes(), &[0; 4]].concat();
+        let body = [text(&self.name), text(group), producer, place, offset.to_be_bytes().into(), text("")].concat();
+        self.ask(TXN_OFFSET_COMMIT, &body, skip_place).0
     }
 
     /// Ends its transaction; the code.

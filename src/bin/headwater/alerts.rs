@@ -63,6 +63,10 @@ impl From<Alert> for Told {
                 Self { group: Some(group), lag: Some(lag), ..Self::new("group_behind") }
             }
             Alert::GroupCaughtUp { group } => Self { group: Some(group), ..Self::new("group_caught_up") },
+            Alert::RecordsSkipped { group, partition, .. } => {
+                Self { group: Some(group), ..Self::of_partition("records_skipped", &partition) }
+            }
+            Alert::OffsetsExpired { group, .. } => Self { group: Some(group), ..Self::new("offsets_expired") },
             Alert::DiskBudgetShort { .. } => Self::new("disk_budget_short"),
             _ => Self::new("other"),
         };

@@ -3,11 +3,11 @@
 use std::io::{IsTerminal, Write, stdout};
 use std::time::{Duration, Instant};
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use headwater::client::Positions;
-use headwater::{PartitionId, Start, TopicName, TopicPartition};
+use headwater::{IsolationLevel, PartitionId, Start, TopicName, TopicPartition};
 
-use crate::exit::{Exit, Failure};
+use crate::exit::{Exit, Failure, note};
 use crate::format::{Format, Printer};
 use crate::output::Output;
 use crate::place::place;
@@ -43,9 +43,9 @@ pub(crate) struct Consume {
 #[derive(Args)]
 pub(crate) struct Range {
     /// Where to begin: an offset, a time such as 2013-06-01 or -1h, earliest, latest. Where a group has committed it goes on
-    /// from there instead
-    #[arg(long, value_name = "PLACE", value_parser = place, default_value = "earliest", allow_hyphen_values = true)]
-    from: Start,
+    /// from there instead, unless the log no longer has that offset [default: earliest]
+    #[arg(long, value_name = "PLACE", value_parser = place, allow_hyphen_values = true)]
+    from: Option<Start>,
     /// Where to end, as --from; what lies there is left out [default: the end as it is now]
     #[arg(long, value_name = "PLACE", value_parser = place, allow_hyphen_values = true)]
     until: Option<Start>,
@@ -55,12 +55,37 @@ pub(crate) struct Range {
     /// At most so many records
     #[arg(long, short = 'n', value_name = "RECORDS")]
     pub(crate) limit: Option<u64>,
+    /// Which records of transactions are read
+    #[arg(long, value_enum, value_name = "LEVEL", default_value = "read_uncommitted")]
+    isolation_level: Isolation,
+}
+
+/// Kafka's `isolation.level`.
+#[derive(Clone, Copy, ValueEnum)]
+enum Isolation {
+    /// All, also those of open and aborted transactions
+    #[value(name = "read_uncommitted", alias = "read-uncommitted")]
+    ReadUncommitted,
+    /// Only committed ones; the end is the first record of an open transaction
+    #[value(name = "read_committed", alias = "read-committed")]
+    ReadCommitted,
 }
 
 impl Range {
+    pub(crate) fn isolation_level(&self) -> IsolationLevel {
+        match self.isolation_level {
+            Isolation::ReadUncommitted => IsolationLevel::ReadUncommitted,
+            Isolation::ReadCommitted => IsolationLevel::ReadCommitted,
+        }
+    }
+
+    fn start(&self) -> Start {
+        self.from.unwrap_or(Start::Earliest)
+    }
+
     /// Where it begins, by partition.
     pub(crate) fn starts(&self, store: &mut dyn Store, topic: &TopicName) -> Result<Positions, Failure> {
-        self.places(store, topic, self.from)
+        self.places(store, topic, self.start())
     }
 
     /// Where it ends.
@@ -87,9 +112,13 @@ pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Fail
     let topic = TopicName::new(&options.topic).map_err(headwater::Error::from)?;
     let mut stop = Stop::listen_briefly()?;
     let mut store = options.target.open(Missing::Refused)?;
+    store.set_isolation_level(options.range.isolation_level());
     let ends = if options.follow { None } else { Some(options.range.ends(&mut *store, &topic)?) };
     let reader = match &options.group {
-        Some(group) => store.member(group, &topic, options.range.from)?,
+        Some(group) => {
+            reset_if_deleted(&mut *store, group, &topic, options.range.from)?;
+            store.member(group, &topic, options.range.start())?
+        }
         None => {
             let starts = options.range.starts(&mut *store, &topic)?;
             store.reader(starts)?
@@ -115,6 +144,34 @@ pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Fail
     reading.end()?;
     store.close()?;
     if is_cut { Err(Failure::stopped()) } else { Ok(()) }
+}
+
+/// Handles committed offsets whose records were deleted. The group moves to `from` with a warning if that was given;
+/// otherwise the command fails, so that nobody skips records without having asked for it.
+fn reset_if_deleted(store: &mut dyn Store, group: &str, topic: &TopicName, from: Option<Start>) -> Result<(), Failure> {
+    let starts = store.positions(topic, Start::Earliest)?;
+    let mut deleted = store.committed(group)?;
+    deleted.retain(|(place, offset)| starts.get(place).is_some_and(|start| offset < start));
+    let Some((place, offset)) = deleted.first() else { return Ok(()) };
+    let Some(from) = from else {
+        let words = format!(
+            "group {group:?} is at offset {offset} of {place}, but the records before {} were deleted; pass \
+             `--from earliest` to skip them",
+            starts[place]
+        );
+        return Err(Failure::new(Exit::Failed, "offset_out_of_range", words));
+    };
+    let targets = store.positions(topic, from)?;
+    let moved: Vec<_> = deleted.iter().map(|(place, _)| (place.clone(), targets[place])).collect();
+    store.set_offsets(group, &moved)?;
+    for ((place, was), (_, target)) in deleted.iter().zip(&moved) {
+        let count = target.saturating_sub(*was);
+        note(format_args!(
+            "warning: group {group:?} skips {count} records of {place} (offsets {was}..{target}): its committed offset \
+             was deleted from the log"
+        ));
+    }
+    Ok(())
 }
 
 /// A reader that knows where to end.

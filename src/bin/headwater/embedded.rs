@@ -1,13 +1,13 @@
 //! The topics of a directory, with a broker that lives as long as the command does.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
 use headwater::client::Positions;
 use headwater::{
-    Acks, Acl, Broker, Consumer, Error, GroupListing, GroupMember, Offset, PartitionId, Producer, Quota, QuotaEntity,
-    Record, RecordMetadata, Start, TopicConfig, TopicName, TopicPartition, User,
+    Acks, Acl, Broker, Consumer, Error, GroupListing, GroupMember, IsolationLevel, Offset, PartitionId, Producer,
+    Quota, QuotaEntity, Record, RecordMetadata, Start, TopicConfig, TopicName, TopicPartition, User,
 };
 
 use crate::exit::Failure;
@@ -21,12 +21,13 @@ pub(crate) struct Embedded {
     broker: Broker,
     /// What was used last, to be used again.
     producer: Option<(TopicName, Acks, Producer)>,
+    isolation_level: IsolationLevel,
 }
 
 impl Embedded {
     /// Opens a directory, or makes it.
     pub(crate) fn open(dir: &Path) -> Result<Self, Failure> {
-        Ok(Self { broker: Broker::open(dir)?, producer: None })
+        Ok(Self { broker: Broker::open(dir)?, producer: None, isolation_level: IsolationLevel::default() })
     }
 
     fn open_topic(&self, topic: &TopicName) -> Result<headwater::Topic, Failure> {
@@ -79,7 +80,7 @@ impl Store for Embedded {
         if let Start::Offset(offset) = place {
             return Ok(partitions.map(|_| offset).collect());
         }
-        let mut reader = topic.consumer(Start::Earliest).build()?;
+        let mut reader = topic.consumer(Start::Earliest).isolation_level(self.isolation_level).build()?;
         let named = |partition| TopicPartition { topic: topic.name().clone(), partition };
         Ok(partitions.map(|partition| reader.seek_to(&named(partition), place)).collect::<Result<_, Error>>()?)
     }
@@ -94,9 +95,14 @@ impl Store for Embedded {
         Ok(producer.send_batch(records).map_err(Error::from)?)
     }
 
+    fn set_isolation_level(&mut self, level: IsolationLevel) {
+        self.isolation_level = level;
+    }
+
     fn reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure> {
         let topics: BTreeSet<String> = from.keys().map(|place| place.topic.to_string()).collect();
-        let mut consumer = self.broker.reader(Start::Earliest).topics(topics).build()?;
+        let mut consumer =
+            self.broker.reader(Start::Earliest).topics(topics).isolation_level(self.isolation_level).build()?;
         for (place, _) in consumer.positions() {
             match from.get(&place) {
                 Some(offset) => consumer.seek(&place, *offset)?,
@@ -107,7 +113,8 @@ impl Store for Embedded {
     }
 
     fn member(&mut self, group: &str, topic: &TopicName, start: Start) -> Result<Box<dyn Reader + '_>, Failure> {
-        Ok(Box::new(Reading(self.broker.consumer(group, start).topics([topic.as_str()]).build()?)))
+        let member = self.broker.consumer(group, start).topics([topic.as_str()]);
+        Ok(Box::new(Reading(member.isolation_level(self.isolation_level).build()?)))
     }
 
     fn groups(&mut self) -> Result<Vec<GroupListing>, Failure> {
@@ -124,6 +131,11 @@ impl Store for Embedded {
     fn committed(&mut self, group: &str) -> Result<Vec<(TopicPartition, Offset)>, Failure> {
         let offsets = self.broker.group(group).offsets()?;
         Ok(offsets.into_iter().map(|committed| (committed.partition, committed.offset)).collect())
+    }
+
+    fn count_unreadable(&mut self, group: &str) -> Result<BTreeMap<TopicPartition, u64>, Failure> {
+        let committed = self.broker.group(group).offsets()?;
+        Ok(committed.iter().map(|it| (it.partition.clone(), it.log.end.saturating_sub(it.offset) - it.lag())).collect())
     }
 
     fn set_offsets(&mut self, group: &str, places: &[(TopicPartition, Offset)]) -> Result<(), Failure> {

@@ -46,6 +46,7 @@ pub(crate) fn export(options: &Export, output: &mut Output) -> Result<(), Failur
     let format = options.format.unwrap_or(if is_csv { Format::Csv } else { Format::Json });
     let mut stop = Stop::listen_briefly()?;
     let mut store = options.target.open(Missing::Refused)?;
+    store.set_isolation_level(options.range.isolation_level());
     let ends = options.range.ends(&mut *store, &topic)?;
     let starts = options.range.starts(&mut *store, &topic)?;
     let wanted = starts.iter().map(|(place, start)| ends.get(place).map_or(0, |end| end.saturating_sub(*start))).sum();

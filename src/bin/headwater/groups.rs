@@ -66,6 +66,7 @@ struct Progress {
     /// The next offset that it has not done with; null where it has committed nothing.
     committed: Option<Offset>,
     end: Offset,
+    /// Without transaction markers and aborted records.
     lag: u64,
     /// Who reads it.
     member: Option<String>,
@@ -145,6 +146,7 @@ fn describe(store: &mut dyn Store, group: &str) -> Result<Vec<Progress>, Failure
         let words = format!("there is no group {group:?}: nobody reads for it, and nothing is committed");
         return Err(Failure::new(Exit::NotFound, "unknown_group", words));
     }
+    let unreadable = store.count_unreadable(group)?;
     let mut progress = Vec::new();
     let mut topic: Option<(TopicName, Vec<Range<Offset>>)> = None;
     for place in places {
@@ -162,7 +164,7 @@ fn describe(store: &mut dyn Store, group: &str) -> Result<Vec<Progress>, Failure
             partition: place.partition,
             committed: offset,
             end,
-            lag: end.saturating_sub(offset.unwrap_or(start)),
+            lag: end.saturating_sub(offset.unwrap_or(start) + unreadable.get(&place).unwrap_or(&0)),
             member: member.map(|member| member.id.clone()),
         });
     }

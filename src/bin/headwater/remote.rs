@@ -1,12 +1,13 @@
 //! The topics of a broker that runs, over Kafka's protocol.
 
+use std::collections::BTreeMap;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use headwater::client::{Client, ClientError, Member, Positions, Sending};
 use headwater::{
-    Acks, Acl, GroupListing, GroupMember, Offset, PartitionId, Quota, QuotaEntity, Record, RecordMetadata, RecordView,
-    Start, TopicConfig, TopicName, TopicPartition, User,
+    Acks, Acl, GroupListing, GroupMember, IsolationLevel, Offset, PartitionId, Quota, QuotaEntity, Record,
+    RecordMetadata, RecordView, Start, TopicConfig, TopicName, TopicPartition, User,
 };
 
 use crate::exit::Failure;
@@ -109,6 +110,10 @@ impl Store for Remote {
         Ok(sending.into_metadata())
     }
 
+    fn set_isolation_level(&mut self, level: IsolationLevel) {
+        self.0.set_isolation_level(level);
+    }
+
     fn reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure> {
         let patience = Patience::default();
         Ok(Box::new(Reading { client: &mut self.0, positions: from, membership: None, patience }))
@@ -131,6 +136,13 @@ impl Store for Remote {
 
     fn committed(&mut self, group: &str) -> Result<Vec<(TopicPartition, Offset)>, Failure> {
         Ok(self.0.committed(group)?)
+    }
+
+    fn count_unreadable(&mut self, group: &str) -> Result<BTreeMap<TopicPartition, u64>, Failure> {
+        let committed = self.0.committed(group)?.into_iter();
+        // It takes the permission to read, which describing a group does not.
+        let count = |(place, offset)| self.0.count_unreadable(&place, offset).ok().map(|count| (place, count));
+        Ok(committed.filter_map(count).collect())
     }
 
     fn set_offsets(&mut self, group: &str, places: &[(TopicPartition, Offset)]) -> Result<(), Failure> {

@@ -1,12 +1,13 @@
 //! Topics and groups as the commands see them, wherever they are: in a directory, or with a broker that runs.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
 use headwater::client::Positions;
 use headwater::{
-    Acks, Acl, GroupListing, GroupMember, Offset, PartitionId, Quota, QuotaEntity, Record, RecordMetadata, RecordView,
-    Start, TopicConfig, TopicName, TopicPartition, User,
+    Acks, Acl, GroupListing, GroupMember, IsolationLevel, Offset, PartitionId, Quota, QuotaEntity, Record,
+    RecordMetadata, RecordView, Start, TopicConfig, TopicName, TopicPartition, User,
 };
 
 use crate::exit::Failure;
@@ -35,6 +36,8 @@ pub(crate) trait Store {
     fn offsets(&mut self, topic: &TopicName, place: Start) -> Result<Vec<Offset>, Failure>;
 
     fn send(&mut self, topic: &TopicName, acks: Acks, records: &[Record<'_>]) -> Result<Vec<RecordMetadata>, Failure>;
+    /// Sets the isolation level of later readers, members and offset lookups.
+    fn set_isolation_level(&mut self, level: IsolationLevel);
     /// A reader of these partitions, from these offsets on.
     fn reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure>;
     /// A member of a group, which goes on where that has committed, and else at `start`.
@@ -44,6 +47,8 @@ pub(crate) trait Store {
     /// Who reads for a group; nobody for one that is not known.
     fn members(&mut self, group: &str) -> Result<Vec<GroupMember>, Failure>;
     fn committed(&mut self, group: &str) -> Result<Vec<(TopicPartition, Offset)>, Failure>;
+    /// Counts the transaction markers and aborted records behind each commit of a group, as far as that is cheap and allowed.
+    fn count_unreadable(&mut self, group: &str) -> Result<BTreeMap<TopicPartition, u64>, Failure>;
     fn set_offsets(&mut self, group: &str, places: &[(TopicPartition, Offset)]) -> Result<(), Failure>;
     fn delete_group(&mut self, group: &str) -> Result<(), Failure>;
 

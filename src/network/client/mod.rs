@@ -7,6 +7,7 @@ mod link;
 mod login;
 #[cfg(feature = "tls")]
 mod tls;
+mod isolation;
 mod topics;
 mod records;
 mod groups;
@@ -27,6 +28,7 @@ pub use records::{Positions, Sending};
 #[cfg(feature = "tls")]
 pub use tls::ClientTls;
 
+use crate::isolation::IsolationLevel;
 use crate::network::client::link::{Answer, Link};
 use crate::network::client::records::Numbering;
 use crate::network::client::topics::Known;
@@ -59,6 +61,7 @@ pub struct Client {
     numbering: Option<Numbering>,
     /// Whether the broker is known to be a node of a cluster.
     is_cluster: bool,
+    isolation_level: IsolationLevel,
 }
 
 impl Client {
@@ -72,7 +75,20 @@ impl Client {
     pub fn connect(addresses: Vec<String>, dial: Dial, login: Option<Login>) -> Result<Self, ClientError> {
         let (seeds, nodes, links, topics) = (addresses, BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let (seed, numbering) = (String::new(), None);
-        let mut client = Self { dial, login, seeds, seed, nodes, links, topics, sent: 0, numbering, is_cluster: false };
+        let isolation_level = IsolationLevel::default();
+        let mut client = Self {
+            dial,
+            login,
+            seeds,
+            seed,
+            nodes,
+            links,
+            topics,
+            sent: 0,
+            numbering,
+            is_cluster: false,
+            isolation_level,
+        };
         client.find(&client.seeds.clone())?;
         Ok(client)
     }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::Client;
+use super::isolation::{AbortedBatches, wire_value};
 use super::link::{Answer, ClientError};
 use crate::batch::{BatchBuilder, BatchView, Compression, ProducerStamp, compression, encoded_len};
 use crate::config::Acks;
@@ -240,6 +241,7 @@ impl Client {
                 max_wait_ms: i32::try_from(wait.as_millis()).unwrap_or(i32::MAX),
                 min_bytes: 1,
                 max_bytes: FETCH_BYTES,
+                isolation_level: wire_value(self.isolation_level),
                 topics,
                 ..Default::default()
             };
@@ -302,12 +304,16 @@ fn show<E: From<ClientError>>(
 ) -> Result<(), E> {
     ClientError::check(data.error_code, None, || place.to_string())?;
     let bytes = data.records.to_vec();
-    let mut rest = &bytes[..];
+    let (mut rest, mut aborted) = (&bytes[..], AbortedBatches::of(data));
     // The last batch may be cut short; it comes again.
     while let Ok(batch) = BatchView::parse(rest) {
         rest = &rest[batch.bytes().len()..];
         let strange = |error| answer.strange(format!("a batch of {place}: {error}"));
         batch.verify().map_err(strange)?;
+        if aborted.contains(&batch) {
+            *position = batch.header().end_offset().max(*position);
+            continue;
+        }
         let inflated = match batch.header().compression() {
             Compression::None => None,
             _ => Some(compression::inflate(&batch).map_err(strange)?),

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use super::Client;
+use super::isolation::wire_value;
 use super::link::ClientError;
 use crate::config::Start;
 use crate::network::kafka::error_code;
@@ -189,7 +190,8 @@ impl Client {
         let mut found = vec![None; leaders.len()];
         for (leader, partitions) in by_leader {
             let topics = vec![ListOffsetsTopic { name: topic.as_str().into(), partitions, ..Default::default() }];
-            let request = ListOffsetsRequest { replica_id: -1, topics, ..Default::default() };
+            let isolation_level = wire_value(self.isolation_level);
+            let request = ListOffsetsRequest { replica_id: -1, isolation_level, topics, ..Default::default() };
             let answer = self.ask(Some(leader), &request, 8)?;
             let response: ListOffsetsResponse<'_> = answer.read()?;
             for partition in response.topics.iter().flat_map(|topic| &topic.partitions) {

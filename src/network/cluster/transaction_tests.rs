@@ -142,7 +142,8 @@ fn is_all_over(nodes: &[Broker]) -> bool {
 /// What readers of a partition on a node are told of aborted transactions: first offsets and producers.
 fn aborted(node: &Broker, index: u32) -> Vec<(Offset, i64)> {
     let (partition, book) = (partition(node, index), Transactions::of(node).book().expect("it is read"));
-    book.map(|book| book.aborted(partition.log().place(), 0..partition.log().end())).unwrap_or_default()
+    let aborted = book.map(|book| book.aborted(partition.log().place(), 0..partition.log().end()));
+    aborted.into_iter().flatten().map(|(offsets, id)| (offsets.start, id)).collect()
 }
 
 #[test]

@@ -158,7 +158,10 @@ pub(super) async fn offset_fetch(
     let offsets = session.blocking(|| session.groups().offsets_if_any()).await;
     // Who reads committed records must not begin before the end of a transaction that has read them.
     let book = match request.require_stable {
-        true => session.blocking(|| Transactions::if_any(session.broker())).await.ok().flatten(),
+        true => {
+            let book = || Transactions::if_any(session.broker()).ok()?.inspect(|book| book.expire(session.broker()));
+            session.blocking(book).await
+        }
         false => None,
     };
     let unstable = |group: &str| book.as_ref().map(|book| book.unstable(group)).unwrap_or_default();

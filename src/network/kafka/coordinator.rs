@@ -10,7 +10,8 @@
 //! - T-4: a transaction counts as ended when its markers are on the disk, and not before: a reader that was told of an
 //!   aborted one waits for the marker to believe the same producer again.
 //!
-//! Whoever has not ended in time is fenced, and his transaction aborted, by the next one who would have to wait for it.
+//! A producer whose transaction times out is fenced and the transaction aborted: by the timer (`transaction_timer`), or by
+//! a request that would have to wait for it, whichever comes first.
 //!
 //! In a cluster the node that coordinates the groups keeps the book, and the others read along: they know from it what
 //! readers of committed records may see. A partition's records come to a node behind the note of their transaction (T-1),
@@ -28,8 +29,10 @@ use crate::config::Acks;
 use crate::error::{Error, Result};
 use crate::group::offsets::{Commit, Note};
 use crate::group::topics::TopicIdPartition;
+use crate::isolation::TRANSACTION_TOPIC as TOPIC;
 use crate::journal::claim::catch_up;
 use crate::journal::{CaughtUp, Journal};
+use crate::log::{Cursor, Log};
 use crate::partition::Partition;
 use crate::registry::Registry;
 use crate::replication;
@@ -41,9 +44,6 @@ use crate::types::{Offset, Timestamp};
 use super::error_code;
 use super::transaction::{Claim, PendingCommit, Producer, Stage};
 use super::transaction_table::{Line, Table, noted};
-
-/// The internal topic.
-const TOPIC: &str = "__transaction_state"; // F-23
 
 /// The transactions of a broker, if there have ever been any.
 #[derive(Debug)]
@@ -198,6 +198,7 @@ impl Transactions {
         *self.book.write() = Some(Arc::clone(&book));
         if book.is_alone() {
             book.carry_out_all(broker);
+            broker.registry().home().transaction_coordinator().inspect(|coordinator| coordinator.start_timer());
         }
         Ok(book)
     }
@@ -209,6 +210,7 @@ impl Transactions {
         if let Ok(Some(book)) = Self::if_any(broker) {
             book.carry_out_all(broker);
             book.give_up(broker);
+            book.clean_up(broker);
         }
     }
 
@@ -221,6 +223,7 @@ impl Transactions {
                 let now = registry.home().clock.now();
                 let table = book.table.read();
                 table.deadlines.iter().any(|(name, deadline)| *deadline <= now || table.is_left(name))
+                    || table.expired_ids(now).next().is_some()
             }
             // They are to be taken over.
             None => Journal::exists(&registry, TOPIC),
@@ -529,6 +532,11 @@ impl Book {
         group: &str,
         commits: Vec<(TopicIdPartition, PendingCommit)>,
     ) -> Result<(), i16> {
+        // An offset that outlived its records in a power cut would make the group skip the next ones at those offsets.
+        for (place, commit) in &commits {
+            let partition = broker.registry().partition(*place).map_err(failed)?;
+            partition.log().sync_to(commit.offset.min(partition.log().end())).map_err(failed)?;
+        }
         let commits = commits.into_iter().map(|(place, commit)| ((group.to_owned(), place), commit));
         self.change(broker, claim, |producer| producer.commits.extend(commits))
     }
@@ -704,6 +712,48 @@ impl Book {
         }
     }
 
+    /// Removes the transactional ids that have expired, and the aborted transactions whose markers have left the log.
+    pub(crate) fn clean_up(&self, broker: &Broker) {
+        if self.term.is_none() {
+            return;
+        }
+        let home = broker.registry().home();
+        let obsolete = home.housekeeper.open().into_iter().filter_map(|partition| {
+            let log = partition.log();
+            Some((log.place(), self.oldest_needed_marker(log)?))
+        });
+        let obsolete: Vec<_> = obsolete.collect();
+        let end = {
+            let mut table = self.table.write();
+            let mut changes = table.remove_expired_ids(home.clock.now());
+            obsolete.into_iter().for_each(|(place, before)| changes.extend(table.prune_aborted(place, before)));
+            if changes.is_empty() {
+                return;
+            }
+            self.journal.append(changes)
+        };
+        // After a failure the entries return with the next restart, and are removed again.
+        let _ = end.and_then(|end| self.journal.sync_to(end));
+        self.keep_short(broker);
+    }
+
+    /// Returns the offset below which no abort marker is left in a log; `None` if the table has none for it.
+    ///
+    /// Compaction removes a marker only after the records of its transaction. In a cluster only the log start counts:
+    /// each replica compacts on its own, and another may still have the records.
+    fn oldest_needed_marker(&self, log: &Arc<Log>) -> Option<Offset> {
+        let next_marker = |from| self.table.read().next_abort_marker(log.place(), from);
+        next_marker(0)?;
+        let mut needed = log.start();
+        while self.is_alone()
+            && log.settings().compacts()
+            && let Some(marker) = next_marker(needed).filter(|marker| !may_have_marker(log, *marker))
+        {
+            needed = marker + 1;
+        }
+        Some(needed)
+    }
+
     /// Gives up transactions whose time is up, where the broker is alone: in a cluster [somebody](Transactions::look_after)
     /// does by himself. Waits for the disk if there are any.
     pub(crate) fn expire(&self, broker: &Broker) {
@@ -736,8 +786,8 @@ impl Book {
         self.table.read().stable_end(place, visible)
     }
 
-    /// The transactions that were aborted among these offsets: the first offset and producer id of each.
-    pub(crate) fn aborted(&self, place: TopicIdPartition, offsets: Range<Offset>) -> Vec<(Offset, i64)> {
+    /// The transactions that were aborted among these offsets: the offsets up to its marker and the producer id of each.
+    pub(crate) fn aborted(&self, place: TopicIdPartition, offsets: Range<Offset>) -> Vec<(Range<Offset>, i64)> {
         self.table.read().aborted(place, offsets)
     }
 
@@ -748,6 +798,15 @@ impl Book {
         let theirs = under_way.flat_map(|producer| producer.commits.keys()).filter(|(of, _)| of == group);
         theirs.map(|(_, place)| *place).collect()
     }
+}
+
+/// Returns false only if the log can be read at `offset` and has no marker there.
+fn may_have_marker(log: &Arc<Log>, offset: Offset) -> bool {
+    let mut cursor = Cursor::new(Arc::clone(log), offset);
+    let Ok(fetched) = cursor.next(log.end()) else { return true };
+    let at_offset = fetched.filter(|fetched| fetched.base_offset() == offset);
+    let is_marker = at_offset.is_some_and(|fetched| fetched.batch().ok().is_none_or(|it| it.header().is_control()));
+    is_marker || !cursor.take_skipped().is_empty()
 }
 
 fn commit_offsets(broker: &Broker, producer: &Producer) -> Result<()> {

@@ -187,6 +187,8 @@ struct Open {
     stable_end: Offset,
     /// The transactions that were aborted among what was read: first offset and producer id of each.
     aborted: BTreeSet<(Offset, i64)>,
+    /// The producer id and base offset of the transactional batches that were lent last.
+    transactional: BTreeSet<(i64, Offset)>,
     /// Kafka's code.
     error: Option<i16>,
 }
@@ -252,6 +254,8 @@ impl Open {
         }
         check_leader(session, topic, asked.partition, asked.current_leader_epoch)?;
         let offset = Offset::try_from(asked.fetch_offset).map_err(|_| error_code::OFFSET_OUT_OF_RANGE)?;
+        let is_deleted = offset < partition.log().start();
+        let offset = if is_deleted { partition.transactions().skip_released(offset) } else { offset };
         Ok(Self {
             index: asked.partition,
             topic: topic.clone(),
@@ -266,6 +270,7 @@ impl Open {
             high_watermark: 0,
             stable_end: 0,
             aborted: BTreeSet::new(),
+            transactional: BTreeSet::new(),
             error: None,
         })
     }
@@ -290,8 +295,14 @@ impl Open {
         self.stable_end = book.as_ref().map_or(self.high_watermark, |book| book.stable_end(place, self.high_watermark));
         self.lend_all(room);
         // Of the same book: another may have heard less by now.
-        if let Some(book) = book.filter(|_| self.cursor.position() > from) {
-            self.aborted.extend(book.aborted(place, from..self.cursor.position()));
+        let lent = std::mem::take(&mut self.transactional);
+        if let Some(book) = book.filter(|_| !lent.is_empty()) {
+            // A client hides a producer's batches from the first offset until it meets the abort marker. Once compaction
+            // has removed the aborted batches it may remove the marker too, and the client would hide later commits.
+            let aborted = book.aborted(place, from..self.cursor.position()).into_iter();
+            let with_data = aborted
+                .filter(|(its, id)| lent.range((*id, its.start)..(*id, its.end.max(its.start))).next().is_some());
+            self.aborted.extend(with_data.map(|(its, id)| (its.start, id)));
         }
     }
 
@@ -329,6 +340,13 @@ impl Open {
 
     fn lend(&mut self, fetched: &Fetched) {
         self.partition.count_read(fetched.len());
+        if self.transactions.is_some()
+            && let Ok(batch) = fetched.batch()
+            && batch.header().is_transactional()
+            && !batch.header().is_control()
+        {
+            self.transactional.insert((batch.header().producer_id, fetched.base_offset()));
+        }
         let known = self.lender.as_ref().and_then(|lender| fetched.range_in(lender).map(|at| (Arc::clone(lender), at)));
         let (lender, at) = known.unwrap_or_else(|| {
             let lender = Arc::new(fetched.committed());

@@ -22,6 +22,7 @@ mod address;
 pub(crate) mod transaction;
 mod transaction_table;
 pub(crate) mod coordinator;
+mod transaction_timer;
 mod produce;
 mod fetch;
 mod offsets;

@@ -130,11 +130,16 @@ impl Table {
         first.map_or(visible, |first| visible.min(*first))
     }
 
-    /// The transactions that were aborted among these offsets: the first offset and producer id of each.
-    pub(super) fn aborted(&self, place: TopicIdPartition, offsets: Range<Offset>) -> Vec<(Offset, i64)> {
+    /// The transactions that were aborted among these offsets: the offsets up to its marker and the producer id of each.
+    pub(super) fn aborted(&self, place: TopicIdPartition, offsets: Range<Offset>) -> Vec<(Range<Offset>, i64)> {
         let Some(aborted) = self.aborted.get(&place) else { return Vec::new() };
-        let among = aborted.range(offsets.start..).map(|(_, (id, first))| (*first, *id));
-        among.filter(|(first, _)| *first < offsets.end).collect()
+        let among = aborted.range(offsets.start..).map(|(marker, (id, first))| (*first..*marker, *id));
+        among.filter(|(its, _)| its.start < offsets.end).collect()
+    }
+
+    /// Returns the offset of the first abort marker from `from` on.
+    pub(super) fn next_abort_marker(&self, place: TopicIdPartition, from: Offset) -> Option<Offset> {
+        self.aborted.get(&place)?.range(from..).next().map(|(marker, _)| *marker)
     }
 
     /// Notes an aborted transaction, and forgets those that lie before `start`: retention has let go of them, so nobody reads
@@ -146,20 +151,37 @@ impl Table {
         whose: (i64, Offset),
         start: Offset,
     ) -> Vec<Change> {
-        let aborted = self.aborted.entry(place).or_default();
-        let kept = aborted.split_off(&start);
-        let gone = std::mem::replace(aborted, kept);
-        aborted.insert(last, whose);
-        let gone = gone.into_keys().map(|last| noted_aborted(place, last, None));
-        gone.chain([noted_aborted(place, last, Some(whose))]).collect()
+        let mut changes = self.prune_aborted(place, start);
+        self.aborted.entry(place).or_default().insert(last, whose);
+        changes.push(noted_aborted(place, last, Some(whose)));
+        changes
+    }
+
+    /// Removes the aborted transactions whose markers lie before `offset`, and returns the changes for the journal.
+    pub(super) fn prune_aborted(&mut self, place: TopicIdPartition, offset: Offset) -> Vec<Change> {
+        let Some(aborted) = self.aborted.get_mut(&place) else { return Vec::new() };
+        let kept = aborted.split_off(&offset);
+        std::mem::replace(aborted, kept).into_keys().map(|last| noted_aborted(place, last, None)).collect()
+    }
+
+    /// Returns the transactional ids that have begun no transaction for [`EXPIRATION`].
+    pub(super) fn expired_ids(&self, now: Timestamp) -> impl Iterator<Item = &String> {
+        let limit = now.0.saturating_sub(EXPIRATION.as_millis() as i64);
+        let expired = self.producers.iter().filter(move |(_, it)| !it.is_under_way() && it.began.0 < limit);
+        expired.map(|(name, _)| name)
+    }
+
+    /// Removes the expired transactional ids, and returns the changes for the journal.
+    pub(super) fn remove_expired_ids(&mut self, now: Timestamp) -> Vec<Change> {
+        let expired: Vec<String> = self.expired_ids(now).cloned().collect();
+        expired.iter().for_each(|name| self.put(name, None));
+        expired.iter().map(|name| Change { key: producer_key(name), value: None }).collect()
     }
 
     /// Forgets who has begun no transaction for long, and what was aborted in topics that are gone. The journal forgets
     /// it when it is written anew.
     pub(super) fn forget(&mut self, registry: &Registry) {
-        let expired = registry.home().clock.now().0.saturating_sub(EXPIRATION.as_millis() as i64);
-        let is_silent = |producer: &Producer| !producer.is_under_way() && producer.began.0 < expired;
-        self.producers.retain(|_, producer| !is_silent(producer));
+        self.remove_expired_ids(registry.home().clock.now());
         let topics = registry.ids();
         self.aborted.retain(|(topic, _), _| topics.contains(topic));
     }
@@ -193,8 +215,11 @@ impl Table {
 
 /// A producer, as it is noted.
 pub(super) fn noted(name: &str, producer: &Producer) -> Change {
-    let key = [&PRODUCER_KEY.to_le_bytes()[..], name.as_bytes()].concat();
-    Change { key, value: Some(producer.encode()) }
+    Change { key: producer_key(name), value: Some(producer.encode()) }
+}
+
+fn producer_key(name: &str) -> Vec<u8> {
+    [&PRODUCER_KEY.to_le_bytes()[..], name.as_bytes()].concat()
 }
 
 fn noted_aborted(place: TopicIdPartition, last: Offset, whose: Option<(i64, Offset)>) -> Change {

@@ -454,8 +454,6 @@ fn a_topic_that_cannot_be_opened_just_now_has_its_transactions_ended_later() {
     drop(session);
     first.close(Duration::from_secs(5)).expect("closed");
 
-    let second = open();
-    let session = Session::for_test(&second);
     let is_broken = Arc::new(AtomicBool::new(true));
     let (broken, dir) = (Arc::clone(&is_broken), format!("{id}-0"));
     machine.on_operation(move |machine, operation| {
@@ -464,6 +462,8 @@ fn a_topic_that_cannot_be_opened_just_now_has_its_transactions_ended_later() {
             machine.fail(Fault::once(FaultKind::Emfile).only(operation.kind));
         }
     });
+    let second = open();
+    let session = Session::for_test(&second);
     Transactions::open(session.broker()).expect("the journal can be read");
     is_broken.store(false, Ordering::SeqCst); // SeqCst: as above
     machine.heal();

@@ -1,0 +1,149 @@
+//! A group or queue that was away gets every record, an error, or a report of what it skips.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use headwater::fs::Simulated;
+use headwater::time::Clock;
+use headwater::{Alert, Broker, Consumer, Error, ForEachKeyError, Record, Start, Timestamp, Topic, memory};
+
+use crate::support::{builder_on, close, drain, machine};
+
+const WEEK: Duration = Duration::from_secs(7 * 86_400);
+
+struct World {
+    fs: Simulated,
+    clock: Clock,
+    broker: Broker,
+}
+
+impl World {
+    fn new(partitions: u32) -> Self {
+        let (fs, clock) = (machine(), Clock::manual(Timestamp(1_000_000)));
+        let broker = builder_on(&fs).clock(clock.clone()).open().expect("a broker");
+        broker.topic("t").partitions(partitions).create().expect("a topic");
+        Self { fs, clock, broker }
+    }
+
+    fn restart(self) -> Self {
+        close(self.broker);
+        Self { broker: builder_on(&self.fs).clock(self.clock.clone()).open().expect("a broker"), ..self }
+    }
+
+    fn topic(&self) -> Topic {
+        self.broker.topic("t").open().expect("there")
+    }
+
+    fn send(&self, partition: u32, count: usize) {
+        let records = vec![Record::new("v").partition(partition); count];
+        self.topic().producer().expect("a producer").send_batch(&records).expect("sent");
+    }
+
+    fn join(&self, start: Start) -> Consumer {
+        self.broker.consumer("g", start).topics(["t"]).max_poll_records(1).build().expect("a consumer")
+    }
+
+    fn read(&self, start: Start) -> Vec<(u32, u64)> {
+        let mut read: Vec<_> = drain(&mut self.join(start)).iter().map(|it| (it.partition, it.offset)).collect();
+        read.sort_unstable();
+        read
+    }
+
+    fn expire_offsets(&self) {
+        let mut alerts = self.broker.alerts().expect("open");
+        self.clock.advance(2 * WEEK);
+        assert_eq!(self.broker.housekeep().expect("a pass").offsets_expired, 1);
+        assert_eq!(alerts.try_recv(), Ok(Some(Alert::OffsetsExpired { group: "g".into(), partitions: 1 })));
+    }
+}
+
+fn commit_one(consumer: &mut Consumer) {
+    consumer.poll(Duration::ZERO).expect("a poll").expect("a record").commit().expect("committed");
+}
+
+fn skips(alerts: &mut memory::Consumer<Alert>) -> Vec<(Range<u64>, u64)> {
+    let skip =
+        |alert| if let Alert::RecordsSkipped { offsets, count, .. } = alert { Some((offsets, count)) } else { None };
+    std::iter::from_fn(|| alerts.try_recv().expect("none was missed")).filter_map(skip).collect()
+}
+
+#[test]
+fn deleted_committed_offset_is_an_error_for_every_start_and_for_keyed_work() {
+    let world = World::new(1);
+    world.send(0, 5);
+    commit_one(&mut world.join(Start::Earliest));
+    world.topic().delete_records_before(0, 3).expect("deleted");
+    for start in [Start::Earliest, Start::Latest] {
+        let mut consumer = world.join(start);
+        assert!(matches!(consumer.poll(Duration::ZERO), Err(Error::OffsetOutOfRange { offset: 1, first: 3, .. })));
+        let keyed = consumer.for_each_key(1).idle_timeout(Duration::ZERO).run(|_| Ok::<(), Error>(()));
+        assert!(matches!(keyed, Err(ForEachKeyError::Consumer(Error::OffsetOutOfRange { .. }))), "{keyed:?}");
+    }
+}
+
+#[test]
+fn group_continues_at_its_expired_offset_and_reports_what_was_deleted() {
+    let world = World::new(1);
+    world.send(0, 3);
+    commit_one(&mut world.join(Start::Earliest));
+    world.expire_offsets();
+    let world = world.restart();
+    assert_eq!(world.broker.groups().expect("listed"), []);
+    assert_eq!(world.read(Start::Latest), [(0, 1), (0, 2)]);
+
+    world.topic().delete_records_before(0, 2).expect("deleted");
+    let mut alerts = world.broker.alerts().expect("open");
+    for start in [Start::Latest, Start::Earliest] {
+        assert_eq!(world.read(start), [(0, 2)]);
+        assert_eq!(skips(&mut alerts), [(Range { start: 1, end: 2 }, 1)], "{start:?}");
+    }
+    assert_eq!(world.broker.snapshot().expect("open").records_skipped, 2);
+}
+
+#[test]
+fn latest_is_not_applied_again_to_partitions_without_a_commit() {
+    let world = World::new(2);
+    world.send(1, 1);
+    assert_eq!(world.read(Start::Latest), []);
+    world.send(1, 1);
+    let mut member = world.join(Start::Latest);
+    assert_eq!(drain(&mut member), [], "a group that has never committed is new each time");
+    world.send(0, 1);
+    commit_one(&mut member);
+    drop(member);
+
+    world.topic().alter(|config| config.partitions = 3).expect("altered");
+    world.send(1, 1);
+    world.send(2, 1);
+    let world = world.restart();
+    assert_eq!(world.read(Start::Latest), [(1, 2), (2, 0)]);
+    world.broker.group("g").delete().expect("deleted");
+    assert_eq!(world.read(Start::Latest), []);
+}
+
+#[test]
+fn queue_counts_and_reports_the_jobs_that_were_deleted() {
+    let world = World::new(1);
+    let open = |world: &World| world.broker.queue("g").topic("t").build().expect("a queue");
+    let mut alerts = world.broker.alerts().expect("open");
+    world.send(0, 2);
+    world.topic().delete_records_before(0, 2).expect("deleted");
+    let queue = open(&world);
+    assert_eq!((queue.metrics().skipped, skips(&mut alerts)), (0, vec![]), "a new queue has missed nothing");
+
+    // While it is open. Of the two jobs that it then takes, it acks the second.
+    world.send(0, 8);
+    world.topic().delete_records_before(0, 4).expect("deleted");
+    let mut jobs = queue.take_batch(2, Duration::ZERO).expect("jobs");
+    assert_eq!((jobs[0].record().offset(), queue.metrics().skipped, skips(&mut alerts)), (4, 2, vec![(2..4, 2)]));
+    jobs.remove(1).ack().expect("acked");
+    drop((jobs, queue));
+
+    // While it is closed, for so long that its offset expires.
+    world.expire_offsets();
+    world.topic().delete_records_before(0, 8).expect("deleted");
+    let world = world.restart();
+    let mut alerts = world.broker.alerts().expect("open");
+    assert_eq!((open(&world).metrics().skipped, skips(&mut alerts)), (3, vec![(4..8, 3)]));
+    assert_eq!(open(&world).metrics().skipped, 0, "it is reported once");
+}

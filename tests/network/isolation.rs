@@ -1,0 +1,265 @@
+//! Transactions of Kafka clients as readers in this process see them, and the timer that ends abandoned ones.
+//!
+//! The expected values follow KIP-98: a `read_committed` consumer gets no aborted record and nothing from the first
+//! record of an open transaction on, and each marker takes one offset.
+
+use std::net::SocketAddr;
+use std::thread;
+use std::time::Duration;
+
+use headwater::time::Clock;
+use headwater::{
+    Broker, Consumer, ConsumerBuilder, IsolationLevel, Port, Queue, Record, Retention, Start, Timestamp, Topic,
+};
+
+use crate::cluster;
+use crate::support::{
+    PATIENCE, SMALL, builder_on, close, directory, joined, machine, open_dir, open_on, partition_of, until,
+};
+use crate::transactions::{Loader, Reader};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Creates the topic `t`, opens a port, and starts a transactional producer.
+fn set_up(broker: &Broker, timeout: Duration) -> (Topic, Port, Loader) {
+    let topic = broker.topic("t").segment_bytes(SMALL).open_or_create().expect("a topic");
+    let port = broker.listen("127.0.0.1:0").expect("a port");
+    let loader = Loader::new(&[port.addr()], "loader", timeout);
+    (topic, port, loader)
+}
+
+fn write(loader: &mut Loader, numbers: &[u32]) {
+    assert_eq!(loader.add("t"), 0);
+    numbers.iter().for_each(|number| assert_eq!(loader.send("t", *number), 0));
+}
+
+fn transact(loader: &mut Loader, numbers: &[u32], is_committed: bool) {
+    write(loader, numbers);
+    assert_eq!(loader.end(is_committed), 0);
+}
+
+fn send_plain(topic: &Topic, number: u32) {
+    topic.producer().expect("a producer").send(Record::new(&number.to_be_bytes())).expect("sent");
+}
+
+fn committed(builder: ConsumerBuilder) -> Consumer {
+    builder.isolation_level(IsolationLevel::ReadCommitted).build().expect("a consumer")
+}
+
+fn number(value: &[u8]) -> u32 {
+    u32::from_be_bytes(value.try_into().expect("four bytes"))
+}
+
+fn poll(consumer: &mut Consumer, timeout: Duration) -> Vec<u32> {
+    let batch = consumer.poll(timeout).expect("a poll");
+    batch.map(|batch| batch.iter().map(|record| number(record.value())).collect()).unwrap_or_default()
+}
+
+fn poll_now(consumer: &mut Consumer) -> Vec<u32> {
+    poll(consumer, Duration::ZERO)
+}
+
+fn take_all(queue: &Queue) -> Vec<u32> {
+    let jobs = queue.take_batch(100, Duration::ZERO).expect("a take");
+    let numbers = jobs.iter().map(|job| number(job.record().value())).collect();
+    queue.ack_all(jobs).expect("acked");
+    numbers
+}
+
+#[test]
+fn read_committed_skips_aborted_records_and_stops_at_the_last_stable_offset() {
+    let fs = machine();
+    let broker = open_on(&fs);
+    let (topic, port, mut first) = set_up(&broker, MINUTE);
+    let mut second = Loader::new(&[port.addr()], "second", MINUTE);
+    write(&mut first, &[0]);
+    write(&mut second, &[1]);
+    write(&mut first, &[2]);
+    assert_eq!((second.end(true), first.end(false)), (0, 0));
+    transact(&mut first, &[5], true);
+    write(&mut second, &[7]);
+    send_plain(&topic, 8);
+
+    let mut all = topic.consumer(Start::Earliest).build().expect("a consumer");
+    assert_eq!((all.lag(), poll_now(&mut all)), (6, vec![0, 1, 2, 5, 7, 8]));
+    let mut reader = committed(topic.consumer(Start::Earliest));
+    assert_eq!((reader.lag(), poll_now(&mut reader)), (2, vec![1, 5]));
+    assert_eq!((reader.lag(), reader.positions()[0].1), (0, 7));
+    assert_eq!(committed(topic.consumer(Start::Latest)).positions()[0].1, 7);
+    for (offset, expected) in [(2, vec![5]), (8, vec![]), (0, vec![1, 5])] {
+        reader.seek(&partition_of("t", 0), offset).expect("in the log");
+        assert_eq!(poll_now(&mut reader), expected, "from {offset}");
+    }
+
+    let restarted = open_on(&fs.crash(0));
+    let mut again = committed(restarted.consumer("g", Start::Earliest).topics(["t"]));
+    assert_eq!(poll_now(&mut again), [1, 5]);
+    let port = restarted.listen("127.0.0.1:0").expect("a port");
+    second.nodes = vec![port.addr()];
+    assert_eq!((second.end(true), poll_now(&mut again)), (0, vec![7, 8]));
+}
+
+#[test]
+fn queue_delivers_committed_records_only_and_wakes_at_a_commit() {
+    let broker = Broker::in_memory().expect("a broker");
+    let (topic, _port, mut loader) = set_up(&broker, MINUTE);
+    let queue = broker.queue("q").topic("t").build().expect("a queue");
+    transact(&mut loader, &[0, 1], false);
+    transact(&mut loader, &[3], true);
+    write(&mut loader, &[5]);
+    send_plain(&topic, 6);
+    assert_eq!((queue.metrics().ready, take_all(&queue)), (1, vec![3]));
+    assert_eq!((queue.metrics().ready, queue.metrics().oldest_age), (0, None));
+
+    let theirs = queue.clone();
+    let worker = thread::spawn(move || number(theirs.take(PATIENCE).expect("a take").expect("a job").record().value()));
+    assert_eq!(loader.end(true), 0);
+    assert_eq!(joined("the worker", worker), 5);
+}
+
+#[test]
+fn timer_aborts_a_transaction_while_only_a_reader_in_the_process_waits() {
+    let broker = Broker::in_memory().expect("a broker");
+    let (topic, port, mut loader) = set_up(&broker, Duration::from_secs(1));
+    let mut reader = committed(topic.consumer(Start::Earliest));
+    write(&mut loader, &[0]);
+    send_plain(&topic, 1);
+    drop((port, broker));
+    assert_eq!(poll(&mut reader, PATIENCE), [1]);
+}
+
+#[test]
+fn timer_aborts_a_transaction_after_a_restart_and_drops_its_offsets() {
+    let (dir, clock) = (directory(), Clock::manual(Timestamp(1_000_000)));
+    let open = || Broker::builder().data_dir(dir.path()).clock(clock.clone()).open().expect("a broker");
+    let broker = open();
+    let (topic, port, mut loader) = set_up(&broker, MINUTE);
+    write(&mut loader, &[0]);
+    assert_eq!(loader.commit_offset("g", "t", 1), 0);
+    drop((topic, port));
+    close(broker);
+
+    let broker = open();
+    let end = |broker: &Broker| broker.topic("t").open().expect("there").offsets(0).expect("there").end;
+    clock.advance(MINUTE - Duration::from_millis(1));
+    assert_eq!(end(&broker), 1, "it has a millisecond left");
+    clock.advance(Duration::from_millis(1));
+    assert_eq!(end(&broker), 2, "the abort marker");
+    assert_eq!(broker.group("g").offsets().expect("offsets"), []);
+    drop(broker);
+    assert_eq!(end(&open_dir(dir.path())), 2, "the timer does not keep the directory locked");
+}
+
+#[test]
+fn timer_expires_a_transactional_id_after_seven_days() {
+    const INVALID_PRODUCER_ID_MAPPING: i64 = 49;
+    let clock = Clock::manual(Timestamp(1_000_000));
+    let broker = builder_on(&machine()).clock(clock.clone()).open().expect("a broker");
+    let (_topic, _port, mut loader) = set_up(&broker, MINUTE);
+    clock.advance(7 * 1440 * MINUTE - MINUTE);
+    transact(&mut loader, &[0], true);
+    clock.advance(7 * 1440 * MINUTE + MINUTE);
+    assert_eq!(loader.add("t"), INVALID_PRODUCER_ID_MAPPING);
+}
+
+#[test]
+fn transactional_offset_commit_syncs_the_records_before_it() {
+    let fs = machine();
+    let broker = open_on(&fs);
+    let (topic, _port, loader) = set_up(&broker, MINUTE);
+    crate::support::quick(&topic).send(Record::new("not synced")).expect("sent");
+    assert_eq!((loader.commit_offset("g", "t", 1), loader.end(true)), (0, 0));
+    let offsets = open_on(&fs.crash(0)).group("g").offsets().expect("offsets");
+    assert_eq!((offsets[0].offset, offsets[0].log.clone()), (1, 0..1));
+}
+
+#[test]
+fn markers_and_aborted_records_are_no_lag_and_do_not_hold_back_retention() {
+    let (fs, clock) = (machine(), Clock::manual(Timestamp(1_000_000)));
+    let broker = builder_on(&fs).clock(clock.clone()).open().expect("a broker");
+    let (topic, port, mut loader) = set_up(&broker, MINUTE);
+    topic
+        .alter(|config| (config.retention, config.segment_age) = (Retention::forever().until_consumed(), MINUTE))
+        .expect("altered");
+    transact(&mut loader, &[0], true);
+    let mut member = committed(broker.consumer("g", Start::Earliest).topics(["t"]).max_poll_records(1));
+    member.poll(Duration::ZERO).expect("a poll").expect("a record").commit().expect("committed");
+    transact(&mut loader, &[2, 3], false);
+    let lags = |broker: &Broker| {
+        let (described, snapshot) = (broker.group("g").describe().expect("known"), broker.snapshot().expect("open"));
+        (described.lag(), snapshot.groups[0].lag(), snapshot.groups[0].oldest_unread_age().is_some())
+    };
+    assert_eq!((member.committed(&partition_of("t", 0)), lags(&broker)), (Some(1), (0, 0, false)));
+
+    clock.advance(2 * MINUTE);
+    (0..2).for_each(|_| _ = broker.housekeep().expect("a pass"));
+    assert_eq!(topic.offsets(0).expect("there"), 5..5);
+    transact(&mut loader, &[5], true);
+    assert_eq!(lags(&broker), (1, 1, true));
+    // Readers that were at the marker have missed nothing, and get no error.
+    assert_eq!(poll_now(&mut member), [5]);
+    let mut client = Reader { next: 1, ..Reader::new(&[port.addr()], "t") };
+    assert_eq!((client.read(), client.numbers), (true, vec![5]));
+    let restarted = open_on(&fs.crash(0));
+    assert_eq!(lags(&restarted), (1, 1, true));
+    assert_eq!(poll_now(&mut committed(restarted.consumer("g", Start::Earliest).topics(["t"]))), [5]);
+}
+
+#[test]
+fn read_committed_works_on_every_node_and_where_the_partition_is_remote() {
+    let nodes = cluster::open();
+    let ports: Vec<SocketAddr> = nodes.iter().map(|(port, _)| port.addr()).collect();
+    let topic = nodes[0].1.topic("t").create().expect("a topic");
+    let mut loader = Loader::new(&ports, "loader", MINUTE);
+    transact(&mut loader, &[0], false);
+    transact(&mut loader, &[2], true);
+    write(&mut loader, &[4]);
+    send_plain(&topic, 5);
+
+    let address = nodes[0].1.cluster().expect("a node").status().members[0].address.clone();
+    let remote = Broker::connect([address]).insecure().open().expect("connected");
+    let read = |broker: &Broker| {
+        until("the topic is known", || broker.topic("t").open().is_ok());
+        let mut reader = committed(broker.reader(Start::Earliest).topics(["t"]));
+        assert_eq!((poll(&mut reader, PATIENCE), poll(&mut reader, Duration::from_millis(20))), (vec![2], vec![]));
+        thread::spawn(move || poll(&mut reader, PATIENCE))
+    };
+    let waiting: Vec<_> = nodes.iter().map(|(_, node)| node).chain([&remote]).map(read).collect();
+    assert_eq!(loader.end(false), 0);
+    waiting.into_iter().for_each(|reader| assert_eq!(joined("the reader", reader), [5]));
+}
+
+#[cfg(feature = "cli")]
+#[test]
+fn command_line_has_isolation_levels_true_lag_and_no_silent_skip() {
+    let dir = directory();
+    let broker = open_dir(dir.path());
+    let (topic, port, mut loader) = set_up(&broker, 10 * MINUTE);
+    transact(&mut loader, &[u32::from_be_bytes(*b"lost")], true);
+    transact(&mut loader, &[u32::from_be_bytes(*b"good")], true);
+    transact(&mut loader, &[u32::from_be_bytes(*b"void")], false);
+    write(&mut loader, &[u32::from_be_bytes(*b"open")]);
+    for group in ["at-broker", "at-dir"] {
+        broker.group(group).reset(Start::Earliest, ["t"]).expect("set");
+    }
+    broker.group("idle").reset(Start::Offset(2), ["t"]).expect("set");
+    topic.delete_records_before(0, 2).expect("deleted");
+    let check = |target: [&str; 2], group: &str| {
+        let run = |arguments: &[&str]| crate::cli::run(&[arguments, &target].concat());
+        assert_eq!(run(&["consume", "t"]).1, "good\nvoid\nopen\n");
+        assert_eq!(run(&["consume", "t", "--isolation-level", "read_committed"]).1, "good\n");
+        let exported = run(&["export", "--topic", "t", "--format", "value", "--isolation-level", "read_committed"]);
+        assert_eq!(exported.1, "good\n");
+        let described = run(&["groups", "describe", "idle", "--json"]).1;
+        assert!(described.contains(r#""end":7,"lag":2"#), "{described}");
+
+        let (code, records, error) = run(&["consume", "t", "--group", group]);
+        assert!(code == 1 && records.is_empty() && error.contains("--from earliest"), "{code}: {error}");
+        let (code, records, warning) = run(&["consume", "t", "--group", group, "--from", "earliest", "-n", "1"]);
+        assert!(code == 0 && records == "good\n" && warning.contains("skips 2 records"), "{code}: {warning}");
+    };
+    check(["--broker", &port.addr().to_string()], "at-broker");
+    drop((topic, port));
+    close(broker);
+    check(["--dir", dir.path().to_str().expect("text")], "at-dir");
+}
