@@ -17,6 +17,8 @@
 //! here: recovery does the rest (`storage::recovery`). Then the list is changed, the files that it covers are removed,
 //! and last it gets the first one's name. Who reads an old segment keeps its map.
 
+#[cfg(test)]
+mod tests;
 mod transactions;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
