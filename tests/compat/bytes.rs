@@ -265,7 +265,8 @@ impl Batch {
         assert_eq!(bytes[16], 2, "F-12: magic");
         assert_eq!(be32(bytes, 17).cast_unsigned(), crc32c(&bytes[21..]), "F-10: the batch's own checksum");
         let (attributes, is_compacted) = (be16(bytes, 21), header.compacted.is_some());
-        assert!(attributes == 0 || is_compacted && attributes == 64, "F-12, F-22: attributes {attributes}");
+        let is_of_compaction = attributes == 64 || attributes == 1 << 14 && be32(bytes, 57) == 0;
+        assert!(attributes == 0 || is_compacted && is_of_compaction, "F-12, F-22: attributes {attributes}");
         let producer = (be64(bytes, 43), be16(bytes, 51), be32(bytes, 53));
         let (base_offset, last_offset_delta) = (be64(bytes, 0), be32(bytes, 23));
         let (base_timestamp, max_timestamp) = (be64(bytes, 27), be64(bytes, 35));
