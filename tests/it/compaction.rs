@@ -783,15 +783,17 @@ fn a_deleted_key_does_not_come_back_when_retention_overtakes_a_compaction() {
     let (clock, builder) = clocked(&fs);
     let broker = builder.open().expect("opens");
     let topic = eager_topic(&broker);
-    let mut producer = topic.producer().expect("a producer");
-    // Four large records fill a segment. The first two segments shrink, and are merged. The third does not fit in.
-    for keys in [["a", "a", "a", "a"], ["b", "b", "deleted", "b"], ["c", "d", "e", "f"]] {
-        for key in keys {
-            producer.send(Record::new(&[0; 15_000]).key(key)).expect("sent");
-        }
-    }
-    producer.send(Record::tombstone("deleted")).expect("sent");
-    producer.send(Record::new(&[0; 15_000]).key("g")).expect("sent");
+    // Four of these records fill a segment.
+    let send = |keys: &[&str]| {
+        let mut producer = topic.producer().expect("a producer");
+        keys.iter().for_each(|key| _ = producer.send(Record::new(&[0; 15_000]).key(key)).expect("sent"));
+    };
+    send(&["a", "b", "c", "d", "e", "e", "e", "deleted", "a"]);
+    housekeep(&broker);
+    // The next compaction merges the two clean segments, and writes the tombstone to another file.
+    send(&["b", "c", "d"]);
+    topic.producer().expect("a producer").send(Record::tombstone("deleted")).expect("sent");
+    send(&["f"]);
     let gate = Gate::hold(&fs, OpKind::SyncData, |path| path.to_string_lossy().ends_with(".cleaned"));
     let clone = broker.clone();
     let compaction = std::thread::spawn(move || clone.housekeep());
@@ -804,7 +806,7 @@ fn a_deleted_key_does_not_come_back_when_retention_overtakes_a_compaction() {
         housekeep(&broker);
         assert!(!state(&read(&topic)).contains_key(&b"deleted"[..]));
     }
-    assert_eq!(offsets(&read(&topic)), [7, 8, 9, 10, 11, 13]);
+    assert_eq!(offsets(&read(&topic)), [6, 8, 9, 10, 11, 13]);
 }
 
 #[test]
