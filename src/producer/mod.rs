@@ -199,7 +199,8 @@ impl Producer {
     /// # Errors
     /// [`SendError`] gives the record back with the reason, [`Error::Denied`] among them as soon as the producer may no
     /// longer write, and [`Error::Throttled`] if it is not to [wait](ProducerBuilder::on_throttle) for its quota. With
-    /// [`Error::Fenced`] the record may be in the log all the same: it was appended, and the sync failed.
+    /// [`Error::Fenced`] the record may be in the log all the same: it was appended, and the sync failed. The same
+    /// holds for [`Error::StorageFull`] and [`Error::Io`] if it is the sync that lacks space or a file descriptor.
     pub fn send<'a>(&mut self, record: Record<'a>) -> Result<RecordMetadata, SendError<'a>> {
         let acks = self.collecting.acks;
         let sent = self.choose(&record).and_then(|partition| {
