@@ -1,17 +1,20 @@
 //! What a broker tells those who look after it, at the moment when it happens.
 //!
-//! Alerts go through a memory topic of their own, made for the first who listens. Nobody waits for a listener: one that
-//! does not read misses the oldest, and hears how many.
+//! Each listener has a memory topic of its own. Nobody waits for a listener: one that does not read misses the oldest,
+//! and hears how many. Recovery usually runs before anybody can listen, so its alerts are replayed to every new listener.
 
 use std::fmt;
 use std::ops::Range;
-use std::sync::{Arc, OnceLock};
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::config::OnFull;
 use crate::error::{Damage, Result};
 use crate::memory;
 use crate::metrics::Counter;
+use crate::storage::truncation::QuarantinedTail;
+use crate::sync::plain::Mutex;
 use crate::types::{Offset, TopicPartition};
 
 /// Something that a broker's keeper should know: see [`Broker::alerts`](crate::Broker::alerts). Printed, it says what
@@ -95,6 +98,32 @@ pub enum Alert {
         /// What has stood in the way.
         reason: String,
     },
+    /// Recovery has cut more than a half-written batch from the end of a log. The records were not known to be synced,
+    /// and new records get their offsets.
+    LogTruncated {
+        /// The partition.
+        partition: TopicPartition,
+        /// The end of the log after the cut.
+        end_offset: Offset,
+        /// What was wrong at the cut.
+        reason: &'static str,
+        /// The valid batches that lay behind the cut, and the files in which they were saved.
+        quarantined: Vec<QuarantinedTail>,
+    },
+    /// Recovery or a reader has found records that are corrupt or missing. Their offsets are not used again. Raised once
+    /// for each place, whatever the [policy](crate::OnDamage).
+    CorruptionFound {
+        /// The file and the offsets.
+        damage: Arc<Damage>,
+    },
+    /// A partition's control file or its producer snapshots were missing or unusable, and were rebuilt from the
+    /// segments. What only they knew is lost: a log start inside a segment, or producers whose records were deleted.
+    FileRebuilt {
+        /// The partition.
+        partition: TopicPartition,
+        /// The file.
+        path: PathBuf,
+    },
 }
 
 impl fmt::Display for Alert {
@@ -129,6 +158,24 @@ impl fmt::Display for Alert {
             Self::RepairOverdue { damage, reason } => {
                 let Damage { partition, from, to, .. } = &**damage;
                 write!(f, "offsets {from} to {to} (exclusive) of {partition} are damaged and not repaired: {reason}")
+            }
+            Self::LogTruncated { partition, end_offset, reason, quarantined } => {
+                write!(f, "recovery truncated {partition} to offset {end_offset} ({reason})")?;
+                quarantined.iter().try_for_each(|QuarantinedTail { path, offsets, is_copy }| {
+                    match offsets {
+                        Some(offsets) => write!(f, "; valid batches of offsets {offsets:?}")?,
+                        None => write!(f, "; the bytes of an unreadable segment")?,
+                    }
+                    let place = if *is_copy { "were copied to" } else { "could not be quarantined and remain in" };
+                    write!(f, " {place} {}", path.display())
+                })
+            }
+            Self::CorruptionFound { damage } => {
+                let Damage { partition, path, from, to, reason, .. } = &**damage;
+                write!(f, "offsets {from}..{to} of {partition} are corrupt in {} ({reason})", path.display())
+            }
+            Self::FileRebuilt { partition, path } => {
+                write!(f, "{} of {partition} was missing or unusable and was rebuilt from the log", path.display())
             }
         }
     }
@@ -172,40 +219,59 @@ impl GroupLimit {
 
 /// Alerts that wait for a listener, at most.
 const CAPACITY: usize = 256;
+/// The most alerts that are kept for later listeners.
+const KEPT_MAX: usize = 4096;
 
 /// The way from where something happens to those who listen.
 #[derive(Debug)]
 pub(crate) struct Alerts {
-    /// `None` while nobody has ever listened.
-    topic: OnceLock<memory::Topic<Alert>>,
+    /// Guards only itself; no waker is called under it.
+    listeners: Mutex<Listeners>,
     /// Members that were evicted, whoever listened.
     evicted: Counter,
     /// Records that groups and queues have skipped.
     skipped: Counter,
 }
 
+#[derive(Debug, Default)]
+struct Listeners {
+    /// One topic for each listener.
+    topics: Vec<memory::Topic<Alert>>,
+    /// The alerts that a new listener hears first.
+    kept: Vec<Alert>,
+}
+
 impl Alerts {
     pub(crate) fn new() -> Self {
-        Self { topic: OnceLock::new(), evicted: Counter::new(), skipped: Counter::new() }
+        Self { listeners: Mutex::default(), evicted: Counter::new(), skipped: Counter::new() }
     }
 
-    /// Listens from now on.
+    /// Listens to the alerts that were [kept](Self::tell_and_keep), and to all from now on.
     ///
     /// # Errors
     /// If there is no memory for it.
     pub(crate) fn listen(&self) -> Result<memory::Consumer<Alert>> {
-        if self.topic.get().is_none() {
-            let directory: Arc<memory::Directory> = Arc::default();
-            let builder = memory::Builder::<memory::Topic<Alert>>::new(directory, "alerts", None);
-            let topic = builder.capacity(CAPACITY).on_full(OnFull::DropOldest).create()?;
-            // Somebody else may have been quicker: all listen to one.
-            let _ = self.topic.set(topic);
-        }
-        Ok(self.topic.get().expect("it was just set").consumer())
+        let mut listeners = self.listeners.lock();
+        listeners.topics.retain(|topic| !topic.metrics().groups.is_empty());
+        let builder = memory::Builder::<memory::Topic<Alert>>::new(Arc::default(), "alerts", None);
+        let topic = builder.capacity(CAPACITY + listeners.kept.len()).on_full(OnFull::DropOldest).create()?;
+        let consumer = topic.consumer();
+        listeners.kept.iter().for_each(|alert| send(&topic, alert));
+        listeners.topics.push(topic);
+        Ok(consumer)
     }
 
     /// Tells whoever listens. Wakers are called: they may be a stranger's.
     pub(crate) fn tell(&self, alert: Alert) {
+        self.publish(alert, false);
+    }
+
+    /// Tells whoever listens, now or later.
+    pub(crate) fn tell_and_keep(&self, alert: Alert) {
+        self.publish(alert, true);
+    }
+
+    fn publish(&self, alert: Alert, is_kept: bool) {
         event!(WARN, "alert", alert = alert);
         if matches!(alert, Alert::MemberEvicted { .. }) {
             self.evicted.add(1);
@@ -213,11 +279,14 @@ impl Alerts {
         if let Alert::RecordsSkipped { count, .. } = alert {
             self.skipped.add(count);
         }
-        // Closed: nobody is to hear it any more.
-        if let Some(mut producer) = self.topic.get().and_then(|topic| topic.producer().ok()) {
-            // Refused only while a listener is in the middle of copying the oldest of a full ring.
-            let _ = producer.try_send(alert);
-        }
+        let topics = {
+            let mut listeners = self.listeners.lock();
+            if is_kept && listeners.kept.len() < KEPT_MAX {
+                listeners.kept.push(alert.clone());
+            }
+            listeners.topics.clone()
+        };
+        topics.iter().for_each(|topic| send(topic, &alert));
     }
 
     /// How many members were evicted.
@@ -232,9 +301,16 @@ impl Alerts {
 
     /// There will be no more.
     pub(crate) fn close(&self) {
-        if let Some(topic) = self.topic.get() {
-            topic.close();
-        }
+        let topics = std::mem::take(&mut self.listeners.lock().topics);
+        topics.iter().for_each(memory::Topic::close);
+    }
+}
+
+fn send(topic: &memory::Topic<Alert>, alert: &Alert) {
+    // Closed: nobody is to hear it any more.
+    if let Ok(mut producer) = topic.producer() {
+        // Refused only while a listener is in the middle of copying the oldest of a full ring.
+        let _ = producer.try_send(alert.clone());
     }
 }
 

@@ -530,6 +530,7 @@ pub use snapshot::{
     Snapshot, TopicSnapshot, Unready,
 };
 pub use storage::recovery::{Ended, RecoveryReport, TornTail};
+pub use storage::truncation::QuarantinedTail;
 pub use topic::Topic;
 pub use topic_builder::TopicBuilder;
 pub use typed::{

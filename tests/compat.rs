@@ -656,6 +656,10 @@ fn after_a_power_cut_segments_behind_the_cut_go_with_it() {
     let torn = report.torn.expect("F-17: a torn tail");
     assert_eq!((report.end_offset, torn.position, torn.segments_removed), (3, third.position as u64, 1));
     assert!(!segments[1].0.exists(), "F-17: a segment behind the cut is there");
+    let [rest, next] = &*report.quarantined else { panic!("F-17: {:?}", report.quarantined) };
+    let copy = fs::read(&rest.path).expect("F-17: a copy");
+    assert!(copy[..FIRST_FRAME] == segments[0].1[..FIRST_FRAME] && copy[third.end..] == segments[0].1[third.end..]);
+    assert!(fs::read(&next.path).expect("F-17: a copy") == segments[1].1, "F-17: the copy of a whole segment");
     let left = read(&open(&directory)).expect("readable").remove(&0).expect("partition 0");
     assert!(left.into_iter().eq((0..).zip(contents(0).concat()).take(3)), "F-17: what lies before the cut");
 }

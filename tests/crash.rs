@@ -46,6 +46,8 @@ mod producer_state;
 mod queue;
 #[path = "crash/random.rs"]
 mod random;
+#[path = "crash/recovery.rs"]
+mod recovery;
 #[path = "crash/report.rs"]
 mod report;
 #[path = "crash/retention.rs"]
@@ -56,7 +58,7 @@ mod session;
 use report::{Row, setting};
 
 /// How many tests are in the table.
-const ROWS: usize = 14;
+const ROWS: usize = 15;
 
 /// Less where nothing is optimized: `cargo test` is to stay quick. `HEADWATER_CRASH_TIMES` has so many times of it done.
 fn scaled(release: u64, debug: u64) -> u64 {
@@ -276,5 +278,14 @@ fn what_somebody_may_do_and_have_is_what_was_acked_whenever_the_power_is_cut() {
     row.run(|seed| seed < lives, |seed| format!("life {seed}"), |seed| permissions::life(seed, &tally));
     row.count(tally.states.load(Ordering::Relaxed));
     row.detail("changes", tally.changes.load(Ordering::Relaxed));
+    row.end(ROWS);
+}
+
+#[test]
+fn recovery_saves_valid_batches_whatever_the_boot_id_and_the_free_space() {
+    let row = Row::begin(15, "lost writes, same boot id, full disk", "cases");
+    let cases = scaled(20_000, 120);
+    row.run(|seed| seed < cases, |seed| format!("case {seed}"), |seed| recovery::case(seed, &row));
+    row.count(cases);
     row.end(ROWS);
 }

@@ -322,7 +322,11 @@ impl Cursor {
             }
             // The start of the log has moved since it was looked at, and nothing is amiss.
             Err(_) if self.next < self.log.start() => Err(self.out_of_range()),
-            Err(Error::Damaged(damage)) if self.passes_over() => {
+            Err(Error::Damaged(damage)) => {
+                self.log.alert_corruption(&damage);
+                if !self.passes_over() {
+                    return Err(Error::Damaged(damage));
+                }
                 self.log.put_aside(&damage.path);
                 let damage = Damage { from: self.next.max(damage.from), ..(*damage).clone() };
                 self.next = self.next.max(damage.to);
@@ -362,6 +366,7 @@ impl Cursor {
             to,
             reason,
         };
+        self.log.alert_corruption(&damage);
         if !self.passes_over() {
             if self.log.is_replica() {
                 self.log.report_damage(self.next);

@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::alert::Alert;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, is_full};
 use crate::log::Log;
 use crate::log::fence::Fence;
 use crate::log::sync_retry::{self, SyncRetry};
@@ -25,8 +25,9 @@ use crate::sync::{AtomicBool, AtomicU64, Ordering, fence, yield_now};
 use crate::time::Deadline;
 use crate::types::Offset;
 
-/// Records between two writings of the control file, besides every sealed segment. It bounds what recovery walks.
-const CHECKPOINT_RECORDS: u64 = 64 << 10;
+/// How long a recovery point may stay in the page cache before the control file is synced. After a power cut, only
+/// records that were synced within this time can be taken for unsynced ones.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The most that a leader lets others catch up: a thread that was woken is there by then, whatever the disk.
 const GATHERING_MAX: Duration = Duration::from_micros(500);
@@ -46,6 +47,9 @@ pub(crate) struct Flush {
     /// The control file. Taken by the leader, by the first append, by closing and by dropping; held while it is
     /// written and not while it is synced. No lock of this type is taken under it.
     journal: Mutex<Journal>,
+    /// Whether the last sync of the control file failed. Held during such a sync, because Linux reports a failure to one
+    /// caller only; `journal` is taken under it.
+    has_journal_failed: Mutex<bool>,
     /// No sync is begun any more: the directory is somebody else's.
     is_abandoned: AtomicBool,
     /// Syncs that somebody waited for.
@@ -99,6 +103,12 @@ struct Journal {
     /// No segment before this one is there any more, or will be for long.
     first_segment: Offset,
     recovery_point: RecoveryPoint,
+    /// When the control file is to be synced, as uptime of the log's clock; `None` if no sync is scheduled.
+    sync_due: Option<Duration>,
+    /// This boot's id, once it has been read.
+    boot_id: Option<u128>,
+    /// The [frozen](crate::storage::segment::Tail::is_frozen) segment that recovery left, by base offset.
+    frozen: Option<Offset>,
     /// Whether the control file says, durably, that the log is open: it must, before the first append.
     is_marked_open: bool,
     /// Whether it says that the log was closed in order, and nothing has come since.
@@ -125,12 +135,16 @@ impl Flush {
                 log_start: 0,
                 first_segment: 0,
                 recovery_point: durable,
+                sync_due: None,
+                boot_id: None,
+                frozen: None,
                 is_marked_open: found == Found::Open,
                 is_clean: found == Found::Clean,
                 is_unsettled: false,
                 is_fenced: false,
                 is_abandoned: false,
             }),
+            has_journal_failed: Mutex::new(false),
             is_abandoned: AtomicBool::new(false),
             awaited: AtomicU64::new(0),
             is_scheduled: AtomicBool::new(false),
@@ -224,6 +238,17 @@ impl Flush {
         self.lead_until(log, |_| self.durable() >= offset)
     }
 
+    /// Syncs everything that is committed, without counting as a waiter. It also settles what a dead process left, even
+    /// if that is only an empty segment: compaction waits for that.
+    pub(crate) fn catch_up(&self, log: &Log) -> Result<()> {
+        let end = log.end();
+        if self.journal.lock().is_unsettled {
+            // A name is new until the first sync of a session.
+            self.lead_until(log, |state| !state.has_new_name)?;
+        }
+        self.reach(log, end)
+    }
+
     /// Puts to rest what was sealed with nothing appended behind it, which nobody waits for.
     pub(crate) fn sync_sealed(&self, log: &Log) -> Result<()> {
         self.lead_until(log, |state| state.unsynced.len() <= 1)
@@ -288,6 +313,8 @@ impl Flush {
             let mut state = self.state.lock();
             (state.unsynced.iter().cloned().collect::<Vec<_>>(), std::mem::take(&mut state.has_new_name))
         };
+        // Before the sync, while `end` is still the end of the last append and is found without a scan.
+        let recovery_point = point_at(end, &segments);
         if seeded_bug!("ack_before_sync") {
             // Release: as below.
             self.durable.store(end, Ordering::Release);
@@ -308,8 +335,8 @@ impl Flush {
         for segment in &retired {
             segment.retire(&*log.spec.fs);
         }
-        if !retired.is_empty() || end >= self.journal.lock().recovery_point.offset + CHECKPOINT_RECORDS {
-            self.checkpoint(log, end, &segments, !retired.is_empty());
+        if let Some(recovery_point) = recovery_point {
+            self.checkpoint(log, recovery_point, !retired.is_empty());
         }
         Ok(())
     }
@@ -365,8 +392,17 @@ impl Flush {
     /// Makes durable what was last written into the control file. Not under its lock: dropping a log takes that, and
     /// must not wait for the disk.
     fn sync_journal(&self) -> io::Result<()> {
-        let file = self.journal.lock().checkpoint.file();
-        file.sync_data()
+        let mut has_failed = self.has_journal_failed.lock();
+        let file = {
+            let mut journal = self.journal.lock();
+            if *has_failed && !journal.is_abandoned {
+                journal.checkpoint.write_again()?;
+            }
+            journal.checkpoint.file()
+        };
+        let synced = file.sync_data();
+        *has_failed = synced.is_err();
+        synced
     }
 
     /// Takes the segments off the list that are sealed and were just synced: all but the last.
@@ -376,14 +412,48 @@ impl Flush {
         state.unsynced.drain(..sealed).collect()
     }
 
-    /// Notes how far the disk has come. An older note is as good, only further from the end: so it is synced once a
-    /// segment, to bound what recovery walks after a power cut, and a failure is harmless.
-    fn checkpoint(&self, log: &Log, end: Offset, segments: &[Arc<Segment>], is_to_be_synced: bool) {
-        let Some(recovery_point) = point_at(end, segments) else { return };
-        let written = self.journal.lock().write(log, recovery_point, Left::Open);
-        if written.is_ok() && is_to_be_synced {
+    /// Advances the recovery point after a sync, so that later corruption of those records is not taken for a torn tail.
+    ///
+    /// The write goes to the page cache, which is enough if only the process dies. The control file is synced at once
+    /// after a segment was sealed, and otherwise in the background. A failure is harmless: an older recovery point is
+    /// still true.
+    fn checkpoint(&self, log: &Log, recovery_point: RecoveryPoint, is_to_be_synced: bool) {
+        let mut journal = self.journal.lock();
+        if journal.write(log, recovery_point, Left::Open).is_err() {
+            return;
+        }
+        if is_to_be_synced {
+            drop(journal);
+            let _ = self.sync_journal();
+        } else if journal.sync_due.is_none() {
+            journal.sync_due = Some(log.spec.clock.uptime() + CHECKPOINT_INTERVAL);
+            drop(journal);
+            if !log.schedule_checkpoint(CHECKPOINT_INTERVAL) {
+                self.journal.lock().sync_due = None; // the next sync tries again
+            }
+        }
+    }
+
+    /// Syncs the control file if that was scheduled for `now` or earlier.
+    pub(crate) fn sync_checkpoint(&self, now: Duration) {
+        let is_due = {
+            let mut journal = self.journal.lock();
+            journal.sync_due.take_if(|due| *due <= now).is_some() && !journal.is_abandoned
+        };
+        if is_due {
             let _ = self.sync_journal();
         }
+    }
+
+    /// Notes, with the next write of the control file, that a snapshot of the producers is on the disk.
+    pub(crate) fn note_producers(&self) {
+        self.journal.lock().checkpoint.has_producers = true;
+    }
+
+    /// Keeps the log from being marked as clean until the segment at `base` is durably sealed. Otherwise the next session
+    /// would append over the old frames in it.
+    pub(crate) fn note_frozen(&self, base: Offset) {
+        self.journal.lock().frozen = Some(base);
     }
 
     /// Before the first append of a session: from here on a crash must be seen as one.
@@ -414,6 +484,9 @@ impl Flush {
             if journal.is_clean {
                 return Ok(()); // nothing was appended
             }
+            if segments.first().is_some_and(|first| Some(first.base_offset()) == journal.frozen) {
+                return Ok(());
+            }
             let end = log.end();
             let recovery_point = match point_at(end, &segments) {
                 _ if end == journal.recovery_point.offset => journal.recovery_point,
@@ -425,8 +498,11 @@ impl Flush {
             journal.is_abandoned = true;
             written
         };
-        let marked = written.and_then(|()| self.sync_journal());
-        marked.map_err(|e| Error::io("mark as closed", log.spec.dir.join(CONTROL), e))
+        match written.and_then(|()| self.sync_journal()) {
+            // A full copy-on-write file system. Every record is synced, and recovery will find the end.
+            Err(error) if is_full(&error) => Ok(()),
+            marked => marked.map_err(|e| Error::io("mark as closed", log.spec.dir.join(CONTROL), e)),
+        }
     }
 
     /// Notes, durably, that the log begins at `start`, which is on the disk and lies in the segment at `first`: those
@@ -611,7 +687,8 @@ impl Journal {
         // A leader that was overtaken by retention may name the end of a segment that is gone: where the first begins.
         let first = RecoveryPoint { offset: self.first_segment, segment: self.first_segment, position: FIRST_FRAME };
         let recovery_point = if recovery_point.segment < self.first_segment { first } else { recovery_point };
-        let boot_id = log.spec.fs.boot_id()?;
+        let boot_id = self.boot_id.map_or_else(|| log.spec.fs.boot_id(), Ok)?;
+        self.boot_id = Some(boot_id);
         let control = Control { log_start, recovery_point, boot_id, left };
         self.checkpoint.write(&control)?;
         self.is_clean = left == Left::Clean;

@@ -25,16 +25,17 @@ pub(crate) mod succession;
 #[cfg(feature = "network")]
 pub(crate) mod repair;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use crate::alert::Alerts;
+use crate::alert::{Alert, Alerts};
 use crate::batch::BatchError;
 use crate::config::{OnDamage, Start, Visibility};
-use crate::error::{Error, Result};
+use crate::error::{Damage, Error, Result};
 use crate::fs::Fs;
 use crate::log::budget::Budget;
 use crate::log::compaction::Compactor;
@@ -49,9 +50,10 @@ use crate::log::writer::LogWriter;
 use crate::storage::checkpoint::Owner;
 use crate::storage::quarantine::Quarantine;
 use crate::storage::recovery::{self, Ended, RecoveryReport, Site};
-use crate::storage::segment::SegmentWriter;
+use crate::storage::segment::{FIRST_FRAME, SegmentWriter};
+use crate::sync::plain::Mutex;
 use crate::sync::{AtomicU64, Ordering};
-use crate::time::{Clock, Deadline};
+use crate::time::{Clock, Deadline, Watcher};
 use crate::types::{Offset, PartitionId, Timestamp, TopicId, TopicPartition};
 
 pub(crate) use cursor::{Cursor, Fetched};
@@ -93,6 +95,8 @@ pub(crate) struct Workers {
     pub(crate) prepare: Arc<Worker<Weak<Log>>>,
     /// Syncs what nobody waits for.
     pub(crate) flush: Arc<Worker<(Weak<Log>, Why)>>,
+    /// Syncs control files. It is not the flush thread, because acks wait for that one.
+    pub(crate) checkpoint: Arc<Worker<Weak<Log>>>,
     /// What a task of the node is to repair, in a cluster.
     pub(crate) suspects: Arc<Suspects>,
 }
@@ -102,7 +106,9 @@ impl Workers {
     pub(crate) fn new() -> Self {
         let prepare = |log: Weak<Log>| log.upgrade().iter().for_each(Log::prepare_segments);
         let flush = |(log, why): (Weak<Log>, Why)| log.upgrade().iter().for_each(|log| log.flush_behind(why));
+        let checkpoint = |log: Weak<Log>| log.upgrade().iter().for_each(|log| log.flush.sync_checkpoint(Duration::MAX));
         Self {
+            checkpoint: Arc::new(Worker::new("headwater-checkpoint", checkpoint)),
             prepare: Arc::new(Worker::new("headwater-prepare", prepare)),
             flush: Arc::new(Worker::new("headwater-flush", flush)),
             suspects: Arc::new(Suspects::new()),
@@ -113,6 +119,7 @@ impl Workers {
 /// One partition's log, as readers and waiters share it.
 #[derive(Debug)]
 pub(crate) struct Log {
+    this: Weak<Log>,
     spec: LogSpec,
     segments: Segments,
     /// The offset behind the last record that is committed.
@@ -120,6 +127,8 @@ pub(crate) struct Log {
     flush: Flush,
     compactor: Compactor,
     report: RecoveryReport,
+    /// The end offsets of the corrupt ranges that have had their alert. Guards only itself.
+    alerted: Mutex<BTreeSet<Offset>>,
     /// Asked before records go.
     summary: OnceLock<Weak<dyn Summary>>,
     /// What is read in its place, since the partition has left this host or has come to it.
@@ -150,9 +159,12 @@ impl Log {
             partition: &spec.partition,
             on_damage: spec.on_damage,
             quarantine: &spec.quarantine,
+            min_free: spec.min_free,
             is_new: spec.is_new,
         };
         let recovered = recovery::recover(site)?;
+        alert(&spec.alerts, &recovered.report);
+        let frozen = recovered.tail.as_ref().filter(|tail| tail.is_frozen).map(|tail| tail.header.base_offset);
         let tail = match recovered.tail {
             None => None,
             Some(tail) => {
@@ -165,17 +177,27 @@ impl Log {
             Ended::Closed => Found::Clean,
             _ => Found::Unknown,
         };
-        let log = Arc::new(Self {
+        let log = Arc::new_cyclic(|this| Self {
+            this: Weak::clone(this),
             segments: Segments::new(recovered.log_start, &recovered.bases),
             end: AtomicU64::new(recovered.end_offset),
             flush: Flush::new(recovered.checkpoint, recovered.durable, found),
             compactor: Compactor::default(),
+            alerted: Mutex::new(
+                recovered.report.skipped.iter().chain(&recovered.report.corrupt).map(|d| d.to).collect(),
+            ),
             report: recovered.report,
             summary: OnceLock::new(),
             successor: OnceLock::new(),
             predecessor: OnceLock::new(),
             spec,
         });
+        if let Some(base) = frozen {
+            log.flush.note_frozen(base);
+        }
+        if !log.spec.fs.allows_threads() {
+            log.spec.clock.watch(Arc::<Self>::downgrade(&log));
+        }
         log.take_up_unsynced(recovered.durable.segment, tail.as_ref())?;
         if !matches!(log.report.ended, Ended::New | Ended::Closed) {
             event!(
@@ -186,16 +208,20 @@ impl Log {
                 end = log.end(),
             );
         }
-        if log.report.ended == Ended::ProcessDied {
+        // If the recovery point is at the end of a written frame and nothing follows, the process had synced everything.
+        let is_synced = recovered.durable == recovered.end
+            && if tail.is_some() { recovered.end.position > FIRST_FRAME } else { log.flush.last_segment().is_none() };
+        let is_unsettled = log.report.ended == Ended::ProcessDied && !is_synced;
+        if is_unsettled {
             log.flush.settle_first();
         }
         let writer = LogWriter::new(Arc::clone(&log), tail, &recovered.spares);
-        if log.flush.durable() < log.end() {
+        if is_unsettled || log.flush.durable() < log.end() {
             // What a dead process left in the page cache, for readers who see only what is on the disk.
             if log.spec.fs.allows_threads() {
                 log.request_flush();
             } else {
-                log.sync_here(log.end()).or_else(|error| if error.is_full() { Ok(()) } else { Err(error) })?;
+                log.flush.catch_up(&log).or_else(|error| if error.is_full() { Ok(()) } else { Err(error) })?;
             }
         }
         Ok((log, writer))
@@ -497,6 +523,14 @@ impl Log {
         Suspect { place: self.place(), base: self.segments.base_of(offset).unwrap_or(0) }
     }
 
+    /// Raises an alert for corruption that a reader has met, once for each place. A replica's repair has its own alerts.
+    fn alert_corruption(&self, damage: &Damage) {
+        let is_first = damage.from < damage.to && !self.is_replica() && self.alerted.lock().insert(damage.to);
+        if is_first {
+            self.spec.alerts.tell_and_keep(Alert::CorruptionFound { damage: Arc::new(damage.clone()) });
+        }
+    }
+
     /// Copies a damaged file aside, where that was asked for.
     fn put_aside(&self, path: &Path) {
         if self.spec.on_damage == OnDamage::Quarantine {
@@ -506,7 +540,7 @@ impl Log {
 
     /// A batch whose checksums hold and whose records make no sense: whoever wrote it was not this crate.
     pub(crate) fn malformed(&self, fetched: &Fetched, reason: &'static str) -> Error {
-        Error::Damaged(Arc::new(crate::error::Damage {
+        Error::Damaged(Arc::new(Damage {
             partition: self.spec.partition.clone(),
             path: fetched.path().to_path_buf(),
             position: fetched.position(),
@@ -608,10 +642,16 @@ impl Log {
         }
     }
 
+    /// Has the control file synced after `delay`. Returns false if no thread could be started for that.
+    fn schedule_checkpoint(&self, delay: Duration) -> bool {
+        !self.spec.fs.allows_threads()
+            || self.spec.workers.checkpoint.submit_at(Deadline::after(delay), Weak::clone(&self.this)).is_ok()
+    }
+
     /// Syncs what there is. A failure fences the log, and whoever comes next hears of it.
     fn flush_behind(self: &Arc<Self>, why: Why) {
         self.flush.begin_background(why);
-        let _ = self.flush.reach(self, self.end());
+        let _ = self.flush.catch_up(self);
         if self.flush.retry().is_failing() && self.fence().is_none() && self.flush.durable() < self.end() {
             self.schedule_flush_after(Some(SYNC_RETRY_INTERVAL));
         }
@@ -636,6 +676,32 @@ impl Log {
     fn publish(&self, end: Offset) {
         // Release: pairs with the Acquire in `end`.
         self.end.store(end, Ordering::Release);
+    }
+}
+
+/// On a file system without threads, a manual clock takes the place of the checkpoint thread.
+impl Watcher for Log {
+    fn moved(&self) {
+        self.flush.sync_checkpoint(self.spec.clock.uptime());
+    }
+}
+
+/// Raises an alert for everything in a recovery that may have cost records. A half-written last batch is routine.
+fn alert(alerts: &Alerts, report: &RecoveryReport) {
+    let RecoveryReport { partition, end_offset, torn, quarantined, skipped, corrupt, rebuilt, .. } = report;
+    for path in rebuilt {
+        alerts.tell_and_keep(Alert::FileRebuilt { partition: partition.clone(), path: path.clone() });
+    }
+    for damage in skipped.iter().chain(corrupt) {
+        alerts.tell_and_keep(Alert::CorruptionFound { damage: Arc::new(damage.clone()) });
+    }
+    if let Some(torn) = torn.as_ref().filter(|torn| torn.segments_removed > 0 || !quarantined.is_empty()) {
+        alerts.tell_and_keep(Alert::LogTruncated {
+            partition: partition.clone(),
+            end_offset: *end_offset,
+            reason: torn.reason,
+            quarantined: quarantined.clone(),
+        });
     }
 }
 

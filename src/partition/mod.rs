@@ -261,6 +261,7 @@ impl Producers {
     fn make_first(&mut self, log: &Log) -> Result<()> {
         if !self.has_first && !seeded_bug!("idempotence_not_marked") {
             self.snapshots.write_first(log.flush().durable())?;
+            log.flush().note_producers();
             self.has_first = true;
         }
         Ok(())

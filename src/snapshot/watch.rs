@@ -22,6 +22,8 @@ impl Broker {
     /// Listens to what the broker's keeper should know, from now on: see [`Alert`]. Each listener hears all of it; one
     /// that does not read holds nobody up, and misses the oldest. After the broker is closed it hears the end.
     ///
+    /// The alerts of recovery and of corruption are kept while the broker is open: a later listener hears them first.
+    ///
     /// A fence and an eviction are told when they happen. How far groups are behind, and how full the disk budget is,
     /// is looked at in each round of [housekeeping](crate::BrokerBuilder::housekeeping_interval).
     ///

@@ -1,7 +1,8 @@
 //! The control file: how far the log is known to be on the disk, and how the last session ended.
 //!
 //! Two slots of 4 KiB are written in turn, each within one sector, so that a torn write costs the newer one only.
-//! It is written often and synced seldom: an old control file is never wrong, it only makes recovery walk further.
+//! It is written after every sync of the log and synced a moment later. An old control file is never wrong: it makes
+//! recovery walk further, and take more of the log for possibly unsynced.
 //! An empty, zeroed or short file is normal after a crash in the first moments of a partition (F-5).
 
 use std::io;
@@ -16,6 +17,8 @@ use crate::types::{Offset, PartitionId, TopicId};
 const MAGIC: &[u8; 8] = b"HWCNTRL\0"; // F-5
 const VERSION: u32 = 1; // F-18
 const SLOT_LEN: u64 = 4096;
+const FLAGS_AT: usize = 13; // F-5
+const HAS_PRODUCERS: u8 = 1;
 const CRC_AT: usize = 92;
 const SLOT_USED: usize = CRC_AT + 4; // F-5: well within one sector
 
@@ -73,11 +76,14 @@ impl Control {
         let path = dir.join(CONTROL);
         match fs.open_read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            opened => Ok(newest(&*opened.map_err(|e| Error::io("open", &path, e))?, &path, owner)?.1),
+            opened => {
+                let file = opened.map_err(|e| Error::io("open", &path, e))?;
+                Ok(newest(&*file, &path, owner)?.map(|slot| slot.control))
+            }
         }
     }
 
-    fn encode(&self, sequence: u64, owner: Owner) -> [u8; SLOT_USED] {
+    fn encode(&self, sequence: u64, owner: Owner, has_producers: bool) -> [u8; SLOT_USED] {
         let mut bytes = [0; SLOT_USED];
         bytes[..8].copy_from_slice(MAGIC);
         bytes[8..12].copy_from_slice(&VERSION.to_le_bytes());
@@ -86,6 +92,7 @@ impl Control {
             Left::Clean => 1,
             Left::Fenced => 2,
         };
+        bytes[FLAGS_AT] = if has_producers { HAS_PRODUCERS } else { 0 };
         bytes[16..24].copy_from_slice(&sequence.to_le_bytes());
         bytes[24..40].copy_from_slice(&self.boot_id.to_le_bytes());
         bytes[40..48].copy_from_slice(&self.log_start.to_le_bytes());
@@ -128,17 +135,17 @@ impl Control {
             boot_id: u128::from_le_bytes(bytes[24..40].try_into().expect("16 bytes")),
             left,
         };
-        Slot::Known { sequence: number(16), control }
+        Slot::Known(Written { sequence: number(16), control, has_producers: bytes[FLAGS_AT] & HAS_PRODUCERS != 0 })
     }
 }
 
-/// What the newer slot says, with its sequence; 0 and `None` where neither says anything.
+/// What the newer slot says; `None` where neither says anything.
 ///
 /// # Errors
 /// [`Error::UnsupportedVersion`], [`Error::Io`].
-fn newest(file: &dyn File, path: &Path, owner: Owner) -> Result<(u64, Option<Control>)> {
+fn newest(file: &dyn File, path: &Path, owner: Owner) -> Result<Option<Written>> {
     let mut bytes = [0; SLOT_USED];
-    let (mut sequence, mut newest) = (0, None);
+    let mut newest: Option<Written> = None;
     for at in [0, SLOT_LEN] {
         let read = file.read_at(&mut bytes, at).map_err(|e| Error::io("read", path, e))?;
         match Control::decode(&bytes[..read], owner) {
@@ -146,19 +153,25 @@ fn newest(file: &dyn File, path: &Path, owner: Owner) -> Result<(u64, Option<Con
             Slot::Unknown(found) => {
                 return Err(Error::UnsupportedVersion { path: path.into(), found, supported: VERSION });
             }
-            Slot::Known { sequence: found, control } if newest.is_none() || found > sequence => {
-                (sequence, newest) = (found, Some(control));
-            }
-            Slot::Known { .. } => {}
+            Slot::Known(slot) if newest.is_none_or(|newest| slot.sequence > newest.sequence) => newest = Some(slot),
+            Slot::Known(_) => {}
         }
     }
-    Ok((sequence, newest))
+    Ok(newest)
 }
 
 enum Slot {
     Nothing,
     Unknown(u32),
-    Known { sequence: u64, control: Control },
+    Known(Written),
+}
+
+/// The content of a valid slot.
+#[derive(Clone, Copy, Debug)]
+struct Written {
+    sequence: u64,
+    control: Control,
+    has_producers: bool,
 }
 
 /// The open control file of a partition.
@@ -166,7 +179,11 @@ enum Slot {
 pub(crate) struct Checkpoint {
     file: Arc<dyn File>,
     owner: Owner,
-    sequence: u64,
+    /// The newer slot.
+    newest: Option<Written>,
+    /// Whether the partition has a producer snapshot, so that the loss of all snapshots is noticed (F-20). A change is
+    /// stored by the next [`write`](Self::write).
+    pub(crate) has_producers: bool,
 }
 
 impl Checkpoint {
@@ -182,21 +199,27 @@ impl Checkpoint {
             }
             opened => opened.map_err(|e| Error::io("open", &path, e))?,
         };
-        let (sequence, newest) = newest(&*file, &path, owner)?;
+        let newest = newest(&*file, &path, owner)?;
         if newest.is_none() {
             // Blocks for both slots now, so that a full disk can still be written down later.
             file.set_len(2 * SLOT_LEN).map_err(|e| Error::io("size", &path, e))?;
             file.allocate(0..2 * SLOT_LEN).map_err(|e| Error::io("allocate", &path, e))?;
         }
-        Ok((Self { file, owner, sequence }, newest))
+        let has_producers = newest.is_some_and(|slot| slot.has_producers);
+        Ok((Self { file, owner, newest, has_producers }, newest.map(|slot| slot.control)))
     }
 
     /// Writes the other slot. On the disk only after [`sync`](Self::sync), or whenever the system likes.
     pub(crate) fn write(&mut self, control: &Control) -> io::Result<()> {
-        let sequence = self.sequence + 1;
-        self.file.write_at(&control.encode(sequence, self.owner), (sequence % 2) * SLOT_LEN)?;
-        self.sequence = sequence;
+        let (sequence, has_producers) = (self.newest.map_or(0, |slot| slot.sequence) + 1, self.has_producers);
+        self.file.write_at(&control.encode(sequence, self.owner, has_producers), (sequence % 2) * SLOT_LEN)?;
+        self.newest = Some(Written { sequence, control: *control, has_producers });
         Ok(())
+    }
+
+    /// Repeats the last write. After a failed sync the kernel may have dropped it.
+    pub(crate) fn write_again(&mut self) -> io::Result<()> {
+        self.newest.map_or(Ok(()), |slot| self.write(&slot.control))
     }
 
     /// Makes what was written durable.

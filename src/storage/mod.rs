@@ -11,6 +11,7 @@ pub(crate) mod checkpoint;
 pub(crate) mod segment;
 pub(crate) mod window;
 pub(crate) mod quarantine;
+pub(crate) mod truncation;
 pub(crate) mod recovery;
 pub(crate) mod offset_map;
 pub(crate) mod compaction;

@@ -3,10 +3,13 @@
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use crate::error::{Error, Result};
 use crate::fs::{File, Fs};
+use crate::storage::segment::FIRST_FRAME;
+use crate::storage::window::data_ranges;
 use crate::sync::plain::Mutex;
 use crate::types::TopicPartition;
 
@@ -32,7 +35,7 @@ impl Quarantine {
             return;
         }
         // One from an earlier session stays: then the damage was fresher.
-        if self.copy(fs, path, &name.to_string_lossy()).is_ok() {
+        if self.copy(fs, path, &name.to_string_lossy(), 0).is_ok() {
             self.copied.lock().insert(name.to_owned());
         }
     }
@@ -44,36 +47,62 @@ impl Quarantine {
     pub(crate) fn take_out(&self, fs: &dyn Fs, dir: &Path, is_meant: impl Fn(&str) -> bool) -> Result<()> {
         let names = fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
         for name in names.iter().filter(|name| is_meant(name)) {
-            let (path, mut free) = (dir.join(name), name.clone());
-            while !self.copy(fs, &path, &free).map_err(|e| Error::io("copy into the quarantine", &path, e))? {
-                free = format!("{name}.{:x}", fs.random());
-            }
+            let path = dir.join(name);
+            self.copy_anew(fs, &path, name, 0).map_err(|e| Error::io("copy into the quarantine", &path, e))?;
             fs.remove(&path).map_err(|e| Error::io("remove", &path, e))?;
         }
         fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e))
     }
 
-    /// Whether it has: not where a copy has that name already.
-    fn copy(&self, fs: &dyn Fs, path: &Path, name: &str) -> io::Result<bool> {
+    /// Copies the header of a segment and everything from `position` on, durably, and returns the copy's path.
+    pub(crate) fn save_tail(&self, fs: &dyn Fs, path: &Path, position: u64) -> io::Result<PathBuf> {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        self.copy_anew(fs, path, &format!("{name}.cut"), position)
+    }
+
+    /// Copies a file under `name`, or under `name` and a random suffix if an earlier copy has that name.
+    fn copy_anew(&self, fs: &dyn Fs, path: &Path, name: &str, position: u64) -> io::Result<PathBuf> {
+        let mut free = name.to_owned();
+        loop {
+            if let Some(copy) = self.copy(fs, path, &free, position)? {
+                return Ok(copy);
+            }
+            free = format!("{name}.{:x}", fs.random());
+        }
+    }
+
+    /// Copies the first page of a file and everything from `position` on. Returns `None` if the name is taken.
+    fn copy(&self, fs: &dyn Fs, path: &Path, name: &str, position: u64) -> io::Result<Option<PathBuf>> {
         let (from, copy) = (fs.open_read(path)?, self.dir.join(format!("{}-{name}", self.partition)));
         fs.create_dir(&self.dir)?;
         let to = match fs.create(&copy) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(false),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(None),
             created => created?,
         };
         // Half a copy would pass for one.
-        pour(&*from, &*to).inspect_err(|_| _ = fs.remove(&copy))?;
+        copy_sparse(&*from, &*to, position).inspect_err(|_| _ = fs.remove(&copy))?;
         fs.sync_dir(&self.dir)?;
-        self.dir.parent().map_or(Ok(()), |home| fs.sync_dir(home)).map(|()| true)
+        self.dir.parent().map_or(Ok(()), |home| fs.sync_dir(home)).map(|()| Some(copy))
     }
 }
 
-fn pour(from: &dyn File, to: &dyn File) -> io::Result<()> {
-    const PIECE: usize = 1 << 20;
-    let (mut piece, mut at) = (vec![0; PIECE], 0);
-    while let read @ 1.. = from.read_at(&mut piece, at)? {
-        to.write_at(&piece[..read], at)?;
-        at += read as u64;
+/// Gives `to` the length of `from`, its first page and its bytes from `position` on. Zeros take no space.
+fn copy_sparse(from: &dyn File, to: &dyn File, position: u64) -> io::Result<()> {
+    const PIECE: u64 = 1 << 20;
+    let len = from.len()?;
+    to.set_len(len)?;
+    for part in [0..FIRST_FRAME, position.max(FIRST_FRAME)..len] {
+        for Range { mut start, end } in data_ranges(from, part)? {
+            let mut piece = vec![0; PIECE.min(end - start) as usize];
+            while start < end {
+                let piece = &mut piece[..PIECE.min(end - start) as usize];
+                if from.read_at(piece, start)? < piece.len() {
+                    return Err(io::ErrorKind::UnexpectedEof.into());
+                }
+                to.write_at(piece, start)?;
+                start += piece.len() as u64;
+            }
+        }
     }
     to.sync_data()
 }

@@ -3,25 +3,27 @@
 //! The walk begins at the recovery point, so it does not depend on how long the log is. It reads with `read_at`, not
 //! through the map: a bad sector is then an error, not a signal.
 //!
-//! - *The process died, the machine did not* (same boot id): the page cache is whole, so everything committed is
-//!   there, on the disk or not, and a frame that is not whole can only be the last one.
-//! - *The machine died* (another boot id): behind the recovery point the first frame that is not whole is the torn
-//!   tail. It and all behind it is cut, made to read as zeros and synced before anything is appended or read:
-//!   otherwise a later frame could make an old one reachable again, or a later power cut take back what was read.
-//! - Before the recovery point everything was on the disk: what is not whole there is damage, and never cut.
+//! - *Before the recovery point* everything was synced. What is invalid there is corruption, and is never cut.
+//! - *Behind it*, the first invalid frame is the torn tail. It and everything behind it is
+//!   [truncated](crate::storage::truncation), durably, before anything is appended or read: otherwise a later frame could
+//!   make an old one reachable again, or a later power cut take back what was read.
+//! - *The same boot id* suggests that only the process died, but does not prove it: a detached volume or a restored
+//!   snapshot loses the page cache too. So the walk is the same, and signs of a lost write make it count as a power cut.
+//!   Only an invalid frame that does not look like a lost write counts as corruption then.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::config::{OnDamage, SEGMENT_BYTES_MAX};
-use crate::error::{Damage, Error, Result};
+use crate::error::{Damage, Error, Result, is_full};
 use crate::fs::{File, Fs};
 use crate::storage::checkpoint::{Checkpoint, Control, Left, Owner, RecoveryPoint};
 use crate::storage::frame::HEAD_LEN;
 use crate::storage::name::{CONTROL, FileName};
 use crate::storage::quarantine::Quarantine;
 use crate::storage::segment::{FIRST_FRAME, Header, NoHeader, Tail, VERSION_SUPPORTED};
+use crate::storage::truncation::{QuarantinedTail, Truncation};
 use crate::storage::window::{Window, has_bytes};
 use crate::types::{Offset, TopicPartition};
 
@@ -35,6 +37,8 @@ pub(crate) struct Site<'a> {
     pub(crate) partition: &'a TopicPartition,
     pub(crate) on_damage: OnDamage,
     pub(crate) quarantine: &'a Quarantine,
+    /// Bytes that copies in the quarantine must leave free.
+    pub(crate) min_free: u64,
     /// Nothing is expected to be there.
     pub(crate) is_new: bool,
 }
@@ -49,10 +53,17 @@ pub struct RecoveryReport {
     pub ended: Ended,
     /// The offset behind the last record that is there.
     pub end_offset: Offset,
-    /// What was cut from the end: batches that were being written when the power went, never acked at `Synced`.
+    /// Where the log was cut: at the first invalid frame among those that were not known to be synced.
     pub torn: Option<TornTail>,
+    /// The valid batches that lay behind the cut, and the files in which they were saved.
+    pub quarantined: Vec<QuarantinedTail>,
     /// Damage that was passed over, as the broker was told to.
     pub skipped: Vec<Damage>,
+    /// Corruption that was left in the log under [`OnDamage::Refuse`]: a reader that reaches it gets an error. Recovery
+    /// reads only the end of the log, so there may be more.
+    pub corrupt: Vec<Damage>,
+    /// Files that were missing or unusable, and whose content was rebuilt from the segments.
+    pub rebuilt: Vec<PathBuf>,
 }
 
 /// How a session ended.
@@ -65,7 +76,7 @@ pub enum Ended {
     Closed,
     /// The process ended without closing; the machine ran on.
     ProcessDied,
-    /// The machine was restarted under it.
+    /// The machine was restarted under it, or unsynced writes were lost in another way, as with a detached volume.
     MachineDied,
     /// A write or sync had failed; what was not known to be on the disk was read again from there.
     Fenced,
@@ -76,7 +87,7 @@ pub enum Ended {
 #[non_exhaustive]
 pub struct TornTail {
     /// The segment it was in.
-    pub path: std::path::PathBuf,
+    pub path: PathBuf,
     /// Where the cut was made, in bytes.
     pub position: u64,
     /// What was wrong with the first frame that was cut.
@@ -113,45 +124,43 @@ pub(crate) fn recover(site: Site<'_>) -> Result<Recovered> {
     let (mut checkpoint, control) = Checkpoint::open(fs, dir, site.owner)?;
     let mut listing = list(site)?;
     listing.finish_compaction(site)?;
-    let Listing { mut bases, spares, .. } = listing;
+    let Listing { mut bases, spares, has_snapshot, .. } = listing;
+    let is_rebuilt = control.is_none() && !bases.is_empty();
     let ended = ended(control.as_ref(), bases.is_empty(), boot_id);
     let mut control = control.unwrap_or_else(|| rebuilt(&bases, boot_id));
     if is_before_start(&control, &bases) {
         // That the log begins there may be in the page cache only: then a power cut would have it begin in segments that
         // are gone.
-        if !seeded_bug!("recovery_drops_before_noted") {
-            let noted = checkpoint.write(&control).and_then(|()| checkpoint.sync());
-            noted.map_err(|e| Error::io("write the control file of", dir, e))?;
-        }
+        let is_noted = seeded_bug!("recovery_drops_before_noted")
+            || unless_full(checkpoint.write(&control).and_then(|()| checkpoint.sync()))
+                .map_err(|e| Error::io("write the control file of", dir, e))?;
         while is_before_start(&control, &bases) {
-            remove_segment(site, bases.remove(0))?;
+            let base = bases.remove(0);
+            // Otherwise the file is left to the next open.
+            if is_noted {
+                remove_segment(site, base)?;
+            }
         }
     }
     control.recovery_point = past_dropped(&control, &bases, ended);
-    // What a failed sync left in the cache is not on the disk and never will be; after a restart of the machine it may
-    // be an earlier recovery's. It costs a walk that reads from the disk; what waits to be written stays.
-    if matches!(ended, Ended::Fenced | Ended::MachineDied) && !seeded_bug!("cache_believed") {
-        for base in bases.iter().filter(|base| **base >= control.recovery_point.segment) {
-            let path = FileName::Segment(*base).path(dir);
-            let forget = || -> io::Result<()> { fs.open(&path)?.forget_cache() };
-            forget().map_err(|e| Error::io("drop the cache of", &path, e))?;
-        }
+    let mut walk = LogWalk::through(site, ended, &bases, control.recovery_point, is_rebuilt)?;
+    if walk.ended == Ended::ProcessDied && walk.has_lost_writes()? {
+        // No boot has the id 0. If this recovery is interrupted, the next one must not trust the page cache either.
+        control.boot_id = 0;
+        unless_full(checkpoint.write(&control)).map_err(|e| Error::io("write the control file of", dir, e))?;
+        walk = LogWalk::through(site, Ended::MachineDied, &bases, control.recovery_point, is_rebuilt)?;
     }
-    let start = match bases.last() {
-        // A segment gets its name only after the one before it was sealed, so all but the last are complete.
-        Some(last) if ended == Ended::ProcessDied && *last > control.recovery_point.segment => {
-            RecoveryPoint { offset: *last, segment: *last, position: FIRST_FRAME }
-        }
-        _ => control.recovery_point,
+    let LogWalk { ended, end, tail, keep, reason, skipped, corrupt, .. } = walk;
+    let report = RecoveryReport {
+        partition: site.partition.clone(),
+        ended,
+        end_offset: end.offset,
+        torn: None,
+        quarantined: Vec::new(),
+        skipped,
+        corrupt,
+        rebuilt: is_rebuilt.then(|| dir.join(CONTROL)).into_iter().collect(),
     };
-    let mut walk = LogWalk::new(site, ended, &bases, start);
-    if ended == Ended::New && !site.is_new {
-        walk.nothing()?;
-    }
-    walk.run()?;
-    let LogWalk { ended, end, tail, keep, reason, skipped, .. } = walk;
-    let report =
-        RecoveryReport { partition: site.partition.clone(), ended, end_offset: end.offset, torn: None, skipped };
     let mut recovered = Recovered {
         bases,
         tail,
@@ -164,21 +173,37 @@ pub(crate) fn recover(site: Site<'_>) -> Result<Recovered> {
         spares,
         report,
     };
+    if recovered.checkpoint.has_producers && !has_snapshot {
+        recovered.replace_snapshots(site)?;
+    }
+    recovered.checkpoint.has_producers |= has_snapshot;
     match ended {
         // Nothing, or a segment that was named and never written to.
         Ended::Closed if keep == recovered.bases.len() => {}
-        Ended::Closed => drop(recovered.drop_behind(site, keep)?),
+        Ended::Closed => recovered.truncate(site, keep, reason)?,
         // The page cache has it all, and the log settles it with its first sync: see `Flush::settle`.
-        Ended::ProcessDied => recovered.clear_tail(site, reason)?,
+        Ended::ProcessDied => {
+            recovered.drop_used_spares(site)?;
+            recovered.truncate(site, keep, reason)?;
+            if let Some((tail, torn)) = recovered.tail.as_ref().zip(recovered.report.torn.as_ref()) {
+                tail.file.sync_data().map_err(|e| Error::io("sync", &torn.path, e))?;
+            }
+        }
         Ended::New | Ended::MachineDied | Ended::Fenced => {
             if !seeded_bug!("spare_reused") {
                 recovered.drop_spares(site)?;
             }
-            recovered.cut_tail(site, keep, reason)?;
+            recovered.truncate(site, keep, reason)?;
             recovered.settle(site, control, boot_id)?;
         }
     }
     Ok(recovered)
+}
+
+/// Returns whether a write succeeded, and fails only if the reason is not a full disk. A full copy-on-write file system
+/// refuses even to overwrite, and the log must be readable there.
+fn unless_full(written: io::Result<()>) -> io::Result<bool> {
+    written.map(|()| true).or_else(|error| if is_full(&error) { Ok(false) } else { Err(error) })
 }
 
 fn ended(control: Option<&Control>, is_empty: bool, boot_id: u128) -> Ended {
@@ -206,6 +231,7 @@ fn rebuilt(bases: &[Offset], boot_id: u128) -> Control {
     }
 }
 
+#[derive(Default)]
 struct Listing {
     bases: Vec<Offset>,
     spares: Vec<u64>,
@@ -213,18 +239,21 @@ struct Listing {
     cleaned: Vec<Offset>,
     /// What it had written, and not yet put in the place of what it covers.
     swaps: Vec<Offset>,
+    /// Whether there is a snapshot of the producers.
+    has_snapshot: bool,
 }
 
 fn list(site: Site<'_>) -> Result<Listing> {
     let names = site.fs.list(site.dir).map_err(|e| Error::io("list", site.dir, e))?;
-    let mut listing = Listing { bases: Vec::new(), spares: Vec::new(), cleaned: Vec::new(), swaps: Vec::new() };
+    let mut listing = Listing::default();
     for name in names {
         match FileName::parse(&name) {
             Some(FileName::Segment(base)) => listing.bases.push(base),
             Some(FileName::Spare(number)) => listing.spares.push(number),
             Some(FileName::Cleaned(base)) => listing.cleaned.push(base),
             Some(FileName::Swap(base)) => listing.swaps.push(base),
-            Some(FileName::Index(_) | FileName::Producers(_)) | None => {}
+            Some(FileName::Producers(_)) => listing.has_snapshot = true,
+            Some(FileName::Index(_)) | None => {}
         }
     }
     listing.swaps.sort_unstable();
@@ -259,7 +288,15 @@ impl Listing {
             Ok(_) | Err(NoHeader::Damaged(_)) if self.bases.contains(&base) => None,
             Ok(_) | Err(NoHeader::Damaged(_)) => Some(base),
         };
-        let Some(end) = covers else { return remove(site, FileName::Swap(base)) };
+        let Some(end) = covers else {
+            // It may hold the only copy of segments that were removed already. Without room it stays where it is.
+            let is_saved = site.quarantine.save_tail(site.fs, &swap, 0).is_ok();
+            let kept = swap.with_extension(format!("swap.cut.{:x}", site.fs.random()));
+            return match is_saved {
+                true => remove(site, FileName::Swap(base)),
+                false => site.fs.rename(&swap, &kept).map_err(|e| Error::io("rename", &swap, e)),
+            };
+        };
         // Its name may be in the page cache only: it must not be lost once the first of the others is.
         sync_dir(site)?;
         let covered = self.bases.partition_point(|other| *other <= base)..self.bases.partition_point(|b| *b < end);
@@ -303,7 +340,7 @@ fn past_dropped(control: &Control, bases: &[Offset], ended: Ended) -> RecoveryPo
     }
     let base = match bases.first() {
         Some(first) if *first <= control.log_start => *first,
-        _ if matches!(ended, Ended::MachineDied | Ended::Fenced) => control.log_start,
+        _ if !matches!(ended, Ended::Closed | Ended::New) => control.log_start,
         _ => return control.recovery_point,
     };
     RecoveryPoint { offset: base, segment: base, position: FIRST_FRAME }
@@ -331,23 +368,27 @@ fn sync_dir(site: Site<'_>) -> Result<()> {
 }
 
 impl Recovered {
-    /// After the process died: what it was storing when it did may lie behind the tail. It reads as nothing, but
-    /// it must not stay: a power cut could bring it back behind frames that are appended now.
-    fn clear_tail(&mut self, site: Site<'_>, reason: Option<&'static str>) -> Result<()> {
-        let Some(tail) = &self.tail else { return Ok(()) };
-        let path = FileName::Segment(tail.header.base_offset).path(site.dir);
-        let io = |what| move |e| (what, e);
-        let clear = || -> Result<bool, (&'static str, io::Error)> {
-            if !has_bytes(&*tail.file, tail.position, tail.header.bytes).map_err(io("read"))? {
-                return Ok(false);
+    /// Replaces the lost snapshots of the producers by an empty file, which takes no space. It is no valid snapshot, so
+    /// the producers' state is rebuilt from the start of the log (F-20).
+    fn replace_snapshots(&mut self, site: Site<'_>) -> Result<()> {
+        let path = FileName::Producers(self.log_start).path(site.dir);
+        site.fs.create(&path).map_err(|e| Error::io("create", &path, e))?;
+        self.report.rebuilt.push(path);
+        Ok(())
+    }
+
+    /// Removes the spares that have a header. See [`drop_spares`](Self::drop_spares): the boot id does not prove that no
+    /// name was lost.
+    fn drop_used_spares(&mut self, site: Site<'_>) -> Result<()> {
+        for number in std::mem::take(&mut self.spares) {
+            let path = FileName::Spare(number).path(site.dir);
+            let is_used = || has_bytes(&*site.fs.open_read(&path)?, 0, FIRST_FRAME);
+            if is_used().map_err(|e| Error::io("read", &path, e))? {
+                remove(site, FileName::Spare(number))?;
+                sync_dir(site)?;
+            } else {
+                self.spares.push(number);
             }
-            tail.file.zero(tail.position..tail.header.bytes).map_err(io("zero"))?;
-            tail.file.sync_data().map_err(io("sync"))?;
-            Ok(true)
-        };
-        if clear().map_err(|(what, e)| Error::io(what, &path, e))? {
-            let (position, reason) = (tail.position, reason.unwrap_or("it was not committed"));
-            self.report.torn = Some(TornTail { path, position, reason, segments_removed: 0 });
         }
         Ok(())
     }
@@ -371,10 +412,10 @@ impl Recovered {
         }
         self.durable = self.end;
         let control = Control { log_start: self.log_start, recovery_point: self.durable, boot_id, left: Left::Open };
-        let path = site.dir.join(CONTROL);
-        self.checkpoint.write(&control).map_err(|e| Error::io("write", &path, e))?;
-        self.checkpoint.sync().map_err(|e| Error::io("sync", &path, e))?;
-        self.is_marked_open = true;
+        let noted = self.checkpoint.write(&control).and_then(|()| self.checkpoint.sync());
+        // An old control file will do until the first append, but a new partition must have one.
+        let noted = if self.report.ended == Ended::New { noted.map(|()| true) } else { unless_full(noted) };
+        self.is_marked_open = noted.map_err(|e| Error::io("write", site.dir.join(CONTROL), e))?;
         Ok(())
     }
 
@@ -391,31 +432,36 @@ impl Recovered {
         sync_dir(site)
     }
 
-    /// Removes the segments that do not belong to the log; how many there were.
-    fn drop_behind(&mut self, site: Site<'_>, keep: usize) -> Result<usize> {
-        let removed = self.bases.len() - keep;
+    /// Cuts everything behind the last good frame: all but the first `keep` segments, and the rest of the last one. The
+    /// caller syncs that one. If the bytes stayed, a power cut could bring them back behind frames that are appended now.
+    fn truncate(&mut self, site: Site<'_>, keep: usize, reason: Option<&'static str>) -> Result<()> {
+        let Site { fs, dir, owner, quarantine, min_free, .. } = site;
+        let mut truncation = Truncation { fs, dir, owner, quarantine, min_free, saved: Vec::new() };
+        let before = self.bases.len();
         // From the end, so that an interruption leaves no gap that looks like a log.
-        for base in self.bases.drain(keep..).rev() {
-            remove_segment(site, base)?;
+        self.bases.drain(keep..).rev().try_for_each(|base| truncation.remove_segment(base))?;
+        let had_bytes = self.tail.as_mut().map_or(Ok(false), |tail| truncation.clear_tail(tail))?;
+        // An empty segment cannot be sealed: the next one would have its name.
+        if let Some(empty) = self.tail.take_if(|tail| tail.is_frozen && tail.end_offset == tail.header.base_offset) {
+            truncation.saved.pop_if(|saved| saved.path == FileName::Segment(empty.end_offset).path(dir));
+            truncation.remove_segment(empty.end_offset)?;
+            self.bases.pop();
         }
-        sync_dir(site)?;
-        Ok(removed)
-    }
-
-    /// After the machine died: cuts everything behind the last good frame, for good.
-    fn cut_tail(&mut self, site: Site<'_>, keep: usize, reason: Option<&'static str>) -> Result<()> {
-        let segments_removed = self.drop_behind(site, keep)?;
-        let Some(tail) = &self.tail else { return Ok(()) };
-        let path = FileName::Segment(tail.header.base_offset).path(site.dir);
-        let had_bytes = has_bytes(&*tail.file, tail.position, (tail.position + HEAD_LEN).min(tail.header.bytes));
-        let had_bytes = had_bytes.map_err(|e| Error::io("read", &path, e))?;
-        if !seeded_bug!("resurrected_tail") {
-            tail.file.zero(tail.position..tail.header.bytes).map_err(|e| Error::io("zero", &path, e))?;
+        let segments_removed = before - self.bases.len();
+        if segments_removed > 0 {
+            sync_dir(site)?;
         }
-        if had_bytes || segments_removed > 0 {
-            let (position, reason) = (tail.position, reason.unwrap_or("the segments behind it do not follow"));
-            self.report.torn = Some(TornTail { path, position, reason, segments_removed });
-        }
+        let is_loss = match self.report.ended {
+            Ended::Closed => !truncation.saved.is_empty(),
+            _ => had_bytes || segments_removed > 0,
+        };
+        self.report.torn = is_loss.then(|| TornTail {
+            path: FileName::Segment(self.end.segment).path(dir),
+            position: self.end.position,
+            reason: reason.unwrap_or("the segments behind it do not follow"),
+            segments_removed,
+        });
+        self.report.quarantined = truncation.saved.into_iter().rev().collect();
         Ok(())
     }
 }
@@ -426,6 +472,8 @@ struct LogWalk<'a> {
     ended: Ended,
     /// The control file says where the log ends.
     is_clean: bool,
+    /// There was no usable control file, so nobody knows how much of the last segment was synced.
+    is_rebuilt: bool,
     bases: &'a [Offset],
     end: RecoveryPoint,
     tail: Option<Tail>,
@@ -434,6 +482,7 @@ struct LogWalk<'a> {
     /// What was wrong with the first frame that does not count.
     reason: Option<&'static str>,
     skipped: Vec<Damage>,
+    corrupt: Vec<Damage>,
 }
 
 /// More offsets than any segment holds. Where the last segment cannot be read nobody knows how many it had; the log
@@ -452,18 +501,50 @@ enum Stop {
 }
 
 impl<'a> LogWalk<'a> {
-    fn new(site: Site<'a>, ended: Ended, bases: &'a [Offset], start: RecoveryPoint) -> Self {
-        Self {
+    /// Walks the log from `start` to its end. No file is changed.
+    fn through(
+        site: Site<'a>,
+        ended: Ended,
+        bases: &'a [Offset],
+        start: RecoveryPoint,
+        is_rebuilt: bool,
+    ) -> Result<Self> {
+        // What a failed sync left in the cache is not on the disk and never will be; after a restart of the machine it may
+        // be an earlier recovery's. It costs a walk that reads from the disk; what waits to be written stays.
+        if matches!(ended, Ended::Fenced | Ended::MachineDied) && !seeded_bug!("cache_believed") {
+            for base in bases.iter().filter(|base| **base >= start.segment) {
+                let path = FileName::Segment(*base).path(site.dir);
+                let forget = || -> io::Result<()> { site.fs.open(&path)?.forget_cache() };
+                forget().map_err(|e| Error::io("drop the cache of", &path, e))?;
+            }
+        }
+        let mut walk = Self {
             site,
             ended,
             is_clean: ended == Ended::Closed,
+            is_rebuilt,
             bases,
             end: start,
             tail: None,
             keep: bases.len(),
             reason: None,
             skipped: Vec::new(),
+            corrupt: Vec::new(),
+        };
+        if ended == Ended::New && !site.is_new {
+            walk.nothing()?;
         }
+        walk.run().map(|()| walk)
+    }
+
+    /// Tells whether a segment or a valid batch lies behind the end. The death of a process alone leaves neither.
+    fn has_lost_writes(&self) -> Result<bool> {
+        if self.keep < self.bases.len() {
+            return Ok(true);
+        }
+        let Some(Tail { header, file, position, .. }) = &self.tail else { return Ok(false) };
+        let behind = Window::new(&**file, header).valid_offsets(*position);
+        Ok(behind.map_err(|e| self.unreadable(header, e))?.is_some())
     }
 
     fn run(&mut self) -> Result<()> {
@@ -493,8 +574,8 @@ impl<'a> LogWalk<'a> {
                 continue;
             }
             if self.ended == Ended::Closed {
-                if is_last && !self.goes_on(&*file, &header)? {
-                    return self.take_closed(file, header);
+                if is_last && self.take_closed(&file, header)? {
+                    return Ok(());
                 }
                 // Then the control file is an old one that the disk has brought back.
                 self.ended = Ended::MachineDied;
@@ -502,20 +583,16 @@ impl<'a> LogWalk<'a> {
             match self.segment(&*file, &header)? {
                 Stop::Sealed if is_last => return Ok(()),
                 Stop::Sealed if self.bases[at + 1] == self.end.offset => at += 1,
-                Stop::Sealed if self.is_whole() => {
-                    self.damage(self.end.position, self.bases[at + 1], "the segments do not follow each other")?;
-                    at += 1;
-                }
                 Stop::Sealed => return self.stop_at(at, file, header, "the segments behind it do not follow"),
-                Stop::Broken(reason) if self.is_whole() => match self.next_whole(&*file, &header)? {
+                Stop::Broken(reason) if self.is_corrupt(&*file, &header)? => match self.next_whole(&*file, &header)? {
                     // Not a tail: what was written after it is there.
                     Some((position, offset)) => {
-                        self.damage(self.end.position, offset, reason)?;
+                        self.leave_corrupt(offset, reason)?;
                         self.end.position = position;
                     }
                     None if is_last => return self.stop_at(at, file, header, reason),
                     None => {
-                        self.damage(self.end.position, self.bases[at + 1], reason)?;
+                        self.leave_corrupt(self.bases[at + 1], reason)?;
                         at += 1;
                     }
                 },
@@ -542,9 +619,26 @@ impl<'a> LogWalk<'a> {
         Error::io("read", FileName::Segment(header.base_offset).path(self.site.dir), error)
     }
 
-    /// Whether everything that was committed must be there.
-    fn is_whole(&self) -> bool {
-        matches!(self.ended, Ended::ProcessDied | Ended::Closed)
+    /// Tells whether the invalid frame at the end of the walk is corrupt, and not the result of a lost write.
+    fn is_corrupt(&self, file: &dyn File, header: &Header) -> Result<bool> {
+        if self.ended != Ended::ProcessDied {
+            return Ok(false);
+        }
+        let is_unwritten = Window::new(file, header).is_unwritten(self.end.position);
+        Ok(!is_unwritten.map_err(|e| self.unreadable(header, e))?)
+    }
+
+    /// Goes on behind corrupt frames that reach up to `to`. The end of the log can still be found, so even
+    /// [`OnDamage::Refuse`] lets the partition open: it stops the readers that come to them.
+    fn leave_corrupt(&mut self, to: Offset, reason: &'static str) -> Result<()> {
+        if to > self.end.offset {
+            match self.damage(self.end.position, to, reason) {
+                Err(Error::Damaged(damage)) => self.corrupt.push(Damage::clone(&damage)),
+                skipped => skipped?,
+            }
+            self.end.offset = to;
+        }
+        Ok(())
     }
 
     fn open(&self, base: Offset) -> Result<Result<Opened, &'static str>> {
@@ -576,7 +670,7 @@ impl<'a> LogWalk<'a> {
         if offset == segment && position == FIRST_FRAME && next.is_none() {
             return Ok(());
         }
-        if position == FIRST_FRAME && offset == segment && !self.is_whole() {
+        if position == FIRST_FRAME && offset == segment && self.ended != Ended::Closed {
             self.keep = self.bases.partition_point(|base| *base < segment);
             return Ok(());
         }
@@ -594,9 +688,9 @@ impl<'a> LogWalk<'a> {
     /// A segment that does not begin as one: after a power cut, one that was never synced.
     fn without_header(&mut self, at: usize, reason: &'static str) -> Result<()> {
         let base = self.bases[at];
-        let was_durable = self.end.segment == base && self.end.position > FIRST_FRAME;
+        let was_durable = self.is_rebuilt || self.end.segment == base && self.end.position > FIRST_FRAME;
         let held_nothing = self.is_clean && at + 1 == self.bases.len() && self.end.offset == base;
-        if held_nothing || !was_durable && !self.is_whole() {
+        if held_nothing || !was_durable && self.ended != Ended::Closed {
             self.keep = at;
             self.reason = Some(reason);
             return Ok(());
@@ -614,23 +708,22 @@ impl<'a> LogWalk<'a> {
         }
     }
 
-    /// Whether there is a batch behind the recovery point.
-    fn goes_on(&self, file: &dyn File, header: &Header) -> Result<bool> {
-        let position = self.end.position;
-        if position + HEAD_LEN > header.bytes {
-            return Ok(false);
-        }
-        let frame = Window::new(file, header).span(position).map_err(|e| self.unreadable(header, e))?;
-        Ok(frame.is_ok_and(|frame| frame.is_some()))
-    }
-
-    /// After an orderly close the control file says where the end is.
-    fn take_closed(&mut self, file: Arc<dyn File>, header: Header) -> Result<()> {
+    /// Takes the recovery point for the end of the log, as after an orderly close. Returns false if a batch lies there.
+    fn take_closed(&mut self, file: &Arc<dyn File>, header: Header) -> Result<bool> {
         let RecoveryPoint { offset, position, .. } = self.end;
-        if position < header.bytes {
-            self.tail = Some(Tail { header, file, position, end_offset: offset });
+        let is_full = position + HEAD_LEN > header.bytes;
+        let frame = (!is_full).then(|| Window::new(&**file, &header).span(position)).transpose();
+        match frame.map_err(|e| self.unreadable(&header, e))? {
+            Some(Ok(Some(_))) => return Ok(false),
+            // Old frames may lie behind a pad, so nothing is appended over one.
+            Some(Ok(None)) => {}
+            _ if position >= header.bytes => {}
+            _ => {
+                self.tail =
+                    Some(Tail { header, file: Arc::clone(file), position, end_offset: offset, is_frozen: false })
+            }
         }
-        Ok(())
+        Ok(true)
     }
 
     fn stop_at(&mut self, at: usize, file: Arc<dyn File>, header: Header, reason: &'static str) -> Result<()> {
@@ -638,7 +731,7 @@ impl<'a> LogWalk<'a> {
         self.keep = at + 1;
         self.reason = Some(reason);
         if position + HEAD_LEN <= header.bytes {
-            self.tail = Some(Tail { header, file, position, end_offset: offset });
+            self.tail = Some(Tail { header, file, position, end_offset: offset, is_frozen: false });
         }
         Ok(())
     }

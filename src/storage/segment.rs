@@ -289,6 +289,9 @@ pub(crate) struct Segment {
     populated: AtomicU64,
     /// The next offset behind what is committed.
     end_offset: AtomicU64,
+    /// The end of the last append, in one word so that both parts belong together: the low 32 bits of its end offset,
+    /// then its position. 0 before the first append of this session.
+    last_append: AtomicU64,
     /// Guards only itself; `None` until somebody needs it, for a segment that was not written by this process.
     index: RwLock<Option<Index>>,
 }
@@ -337,6 +340,7 @@ impl Segment {
             is_synced_often: AtomicBool::new(false),
             populated: AtomicU64::new(0),
             end_offset: AtomicU64::new(end_offset),
+            last_append: AtomicU64::new(0),
             index: RwLock::new(index),
         }
     }
@@ -469,6 +473,12 @@ impl Segment {
     /// The place of the batch that begins at `offset`, or of the end if that is where `offset` is. `None` if no
     /// batch begins there.
     pub(crate) fn position_of(&self, offset: Offset) -> Option<u64> {
+        // Every sync asks for the end, which is answered without a scan.
+        // Acquire: pairs with the Release in `SegmentWriter::append`, which has stored the end offset before.
+        let last = self.last_append.load(Ordering::Acquire);
+        if last != 0 && last >> 32 == offset & 0xFFFF_FFFF && self.end_offset() == offset {
+            return Some(last & 0xFFFF_FFFF);
+        }
         let mut position = self.position_before(offset);
         loop {
             match self.at(position) {
@@ -637,6 +647,8 @@ pub(crate) struct SegmentWriter {
     allocated: u64,
     /// Up to here pages were asked for.
     wanted: u64,
+    /// See [`Tail::is_frozen`].
+    is_frozen: bool,
 }
 
 /// What is to be continued after a restart: the last segment, and where its good frames end.
@@ -646,6 +658,8 @@ pub(crate) struct Tail {
     pub(crate) file: Arc<dyn File>,
     pub(crate) position: u64,
     pub(crate) end_offset: Offset,
+    /// Old bytes lie behind `position` and could not be cleared, so the next append seals the segment.
+    pub(crate) is_frozen: bool,
 }
 
 impl SegmentWriter {
@@ -681,12 +695,13 @@ impl SegmentWriter {
             position: FIRST_FRAME,
             allocated,
             wanted: 0,
+            is_frozen: false,
         })
     }
 
     /// Goes on in the last segment of a log that was there.
     pub(crate) fn resume(fs: &dyn Fs, dir: &Path, tail: Tail) -> io::Result<Self> {
-        let Tail { header, file, position, end_offset } = tail;
+        let Tail { header, file, position, end_offset, is_frozen } = tail;
         let map = Arc::new(Map::new(file.map(header.bytes as usize)?, 0));
         let mut writer = map.writer();
         writer.commit(position);
@@ -705,6 +720,7 @@ impl SegmentWriter {
             position,
             allocated: position,
             wanted: 0,
+            is_frozen,
         })
     }
 
@@ -743,7 +759,7 @@ impl SegmentWriter {
     /// Whether a batch of `len` bytes fits, with a pad behind it or the segment's exact end.
     pub(crate) fn has_room(&self, len: usize) -> bool {
         let end = frame::end_of(self.position, len as u64);
-        end <= self.segment.header.bytes
+        end <= self.segment.header.bytes && !self.is_frozen
     }
 
     /// What is to be [reserved](Self::reserve) before a batch of `len` bytes, and a pad behind it, may be stored.
@@ -794,6 +810,8 @@ impl SegmentWriter {
         self.position = end;
         // Release: pairs with the Acquire in `Segment::end_offset`.
         self.segment.end_offset.store(span.end_offset, Ordering::Release);
+        // Release: pairs with the Acquire in `Segment::position_of`.
+        self.segment.last_append.store(span.end_offset << 32 | end, Ordering::Release);
         Ok(())
     }
 

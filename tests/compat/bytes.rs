@@ -80,7 +80,8 @@ impl Control {
         assert_eq!(&slot[..8], b"HWCNTRL\0", "F-5: magic");
         assert_eq!(le32(slot, 8), 1, "F-5: version");
         assert_eq!(le32(slot, 92), crc32(&slot[..92]), "F-5: checksum");
-        assert!(slot[13..16].iter().chain(&slot[96..]).all(|byte| *byte == 0), "F-5: zeros");
+        assert!(slot[13] <= 1, "F-5: flags");
+        assert!(slot[14..16].iter().chain(&slot[96..]).all(|byte| *byte == 0), "F-5: zeros");
         Some(Self {
             left: slot[12],
             sequence: le64(slot, 16),

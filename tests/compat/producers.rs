@@ -34,6 +34,20 @@ fn a_producer_goes_on_behind_what_it_stored_in_version_1() {
 }
 
 #[test]
+fn the_control_file_is_flagged_once_there_is_a_snapshot() {
+    // F-5, F-20. The golden files are older than the flag, and get it with their next write.
+    let flags = |home: &Path| {
+        let control = fs::read(partition(home).join("control")).expect("a control file");
+        control.chunks(4096).max_by_key(|slot| le64(slot, 16)).expect("two slots")[13]
+    };
+    let (golden, fresh) = (golden(), fresh());
+    assert_eq!((flags(golden.path()), flags(fresh.path())), (0, 1));
+    let orders = open(golden.path()).topic("orders").open().expect("opens");
+    orders.producer().expect("a producer").send(Record::new("plain")).expect("sent");
+    assert_eq!(flags(golden.path()), 1);
+}
+
+#[test]
 fn the_names_are_text_with_id_and_epoch_of_each() {
     for (what, home) in both() {
         // F-19

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use headwater::fs::{Fs, Simulated};
 use headwater::time::Clock;
-use headwater::{Acks, Broker, Ended, Error, OnDamage, Record, Start, Timestamp, Topic};
+use headwater::{Acks, Broker, Error, OnDamage, Record, Start, Timestamp, Topic};
 
 use crate::image::{self, DIR, TOPIC};
 use crate::model::{Loss, Model, Partition};
@@ -22,6 +22,7 @@ pub(crate) struct Base {
     fs: Simulated,
     model: Model,
     is_closed: bool,
+    has_lost_power: bool,
 }
 
 #[derive(Default)]
@@ -104,7 +105,7 @@ pub(crate) fn base(seed: u64) -> Result<Base, String> {
     let found = image::look(&twin, &model, loss)?;
     let durable = found.ends.clone();
     model.adopt(&found.ends, durable.into_iter());
-    Ok(Base { fs, model, is_closed })
+    Ok(Base { fs, model, is_closed, has_lost_power: loss == Loss::Power })
 }
 
 /// One change to one file, under one policy.
@@ -235,9 +236,9 @@ fn look(
         let lost: Vec<Range<u64>> = lost.into_iter().chain(skipped).collect();
         let sent = log.sent.len() as u64;
         let is_said = |offset: u64| lost.iter().any(|range| range.contains(&offset));
-        // Behind the recovery point of a session that did not end in order nothing tells a torn tail from damage.
-        let may_be_torn = !base.is_closed && !matches!(report.ended, Ended::Closed | Ended::New);
-        let may_be_torn = may_be_torn && kind == Kind::Segment;
+        // Behind the recovery point nothing tells a torn tail from damage. Only a power cut can leave that point before
+        // a synced record.
+        let may_be_torn = base.has_lost_power && kind == Kind::Segment;
         for offset in 0..sent {
             let is_cut = offset >= end && may_be_torn;
             if !read.contains(&offset) && !is_said(offset) && !is_cut {

@@ -27,6 +27,7 @@ mod observe;
 mod permission;
 mod producer;
 mod queue;
+mod recovery;
 mod regression;
 mod retention;
 mod segment;

@@ -276,9 +276,13 @@ fn a_hole_larger_than_a_quarter_of_the_segment_is_no_torn_tail_while_the_machine
     let after = fs.kill();
     after.corrupt(&segment, |bytes| bytes[12_288..12_288 + 20_480].fill(0)).expect("there");
 
-    let refusal = open_on(&after).topic("t").open().map(|topic| topic.recovery().cloned().collect::<Vec<_>>());
-    let refusal = refusal.expect_err("acked records were cut, and nothing was said");
-    assert!(refusal.is_damaged(), "{refusal}");
+    {
+        let topic = open_on(&after).topic("t").open().expect("the recovery point says where the log ends");
+        assert_eq!(topic.offsets(0).expect("partition 0"), 0..40, "acked records were cut");
+        let mut consumer = crate::support::reader(&topic);
+        let refusal = (0..2).find_map(|_| consumer.poll(Duration::ZERO).err()).expect("nothing was said");
+        assert!(refusal.is_damaged(), "{refusal}");
+    }
     let broker = builder_on(&after).on_damage(OnDamage::Skip).open().expect("the broker opens");
     let topic = broker.topic("t").open().expect("the damage is passed over");
     let left = values(&topic);

@@ -58,6 +58,9 @@ impl From<Alert> for Told {
             Alert::PartitionFenced { partition, .. } => Self::of_partition("partition_fenced", &partition),
             Alert::SegmentRepaired { damage } => Self::of_partition("segment_repaired", &damage.partition),
             Alert::RepairOverdue { damage, .. } => Self::of_partition("repair_overdue", &damage.partition),
+            Alert::LogTruncated { partition, .. } => Self::of_partition("log_truncated", &partition),
+            Alert::CorruptionFound { damage } => Self::of_partition("corruption_found", &damage.partition),
+            Alert::FileRebuilt { partition, .. } => Self::of_partition("file_rebuilt", &partition),
             Alert::MemberEvicted { group, .. } => Self { group: Some(group), ..Self::new("member_evicted") },
             Alert::GroupBehind { group, lag, .. } => {
                 Self { group: Some(group), lag: Some(lag), ..Self::new("group_behind") }

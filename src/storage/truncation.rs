@@ -1,0 +1,119 @@
+//! Truncation of a log after a crash, without destroying a valid batch and without needing disk space (F-17).
+//!
+//! Behind the recovery point, a lost write and a corrupted one can look the same. So valid batches behind a bad frame
+//! leave the log, but are copied to `quarantine/` first. If the copy fails, usually because the disk is full, they stay
+//! in the partition's directory: a whole segment is renamed, and the last one is [frozen](Tail::is_frozen).
+
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use crate::error::{Error, Result, is_full};
+use crate::fs::{File, Fs};
+use crate::storage::checkpoint::Owner;
+use crate::storage::name::FileName;
+use crate::storage::quarantine::Quarantine;
+use crate::storage::segment::{FIRST_FRAME, Header, Tail};
+use crate::storage::window::{Window, data_ranges, has_bytes};
+use crate::types::Offset;
+
+/// Batches that recovery removed from the end of a log although they may be valid, and the file that still has them.
+///
+/// They lay behind a bad frame, in a part of the log that was not known to be synced. The broker never reads or deletes
+/// a copy in `quarantine/`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct QuarantinedTail {
+    /// The file. It has the layout of a segment, with each batch at its original position.
+    pub path: PathBuf,
+    /// The offsets from the first valid batch to the end of the last. `None` if the segment's header is corrupt, so that
+    /// its batches cannot be checked.
+    pub offsets: Option<Range<Offset>>,
+    /// Whether `path` is a copy in `quarantine/`. If no copy could be made, it is the original in the partition's
+    /// directory. That goes with the topic, or with retention if it is still a segment of the log.
+    pub is_copy: bool,
+}
+
+/// The truncation of one partition's log.
+#[derive(Debug)]
+pub(crate) struct Truncation<'a> {
+    pub(crate) fs: &'a dyn Fs,
+    pub(crate) dir: &'a Path,
+    pub(crate) owner: Owner,
+    pub(crate) quarantine: &'a Quarantine,
+    /// Bytes that a copy must leave free on the file system.
+    pub(crate) min_free: u64,
+    /// What has been saved so far.
+    pub(crate) saved: Vec<QuarantinedTail>,
+}
+
+impl Truncation<'_> {
+    /// Takes a whole segment out of the log. The caller syncs the directory.
+    pub(crate) fn remove_segment(&mut self, base: Offset) -> Result<()> {
+        let (fs, path) = (self.fs, FileName::Segment(base).path(self.dir));
+        let mut remove = || {
+            match fs.remove(&FileName::Index(base).path(self.dir)) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+            let file = fs.open_read(&path)?;
+            let offsets = match Header::read(&*file, base, self.owner)? {
+                Ok(header) => match Window::new(&*file, &header).valid_offsets(FIRST_FRAME)? {
+                    None => return fs.remove(&path),
+                    offsets => offsets,
+                },
+                Err(_) if has_bytes(&*file, FIRST_FRAME, file.len()?)? => None,
+                Err(_) => return fs.remove(&path),
+            };
+            if self.copy(&*file, &path, FIRST_FRAME, offsets.clone()) {
+                return fs.remove(&path);
+            }
+            let kept = path.with_extension(format!("log.cut.{:x}", fs.random()));
+            fs.rename(&path, &kept)?;
+            self.saved.push(QuarantinedTail { path: kept, offsets, is_copy: false });
+            Ok(())
+        };
+        remove().map_err(|e| Error::io("remove", &path, e))
+    }
+
+    /// Zeroes what lies behind the last frame of the log, or freezes the segment if it cannot. Returns whether anything
+    /// lay there. The caller syncs the file.
+    ///
+    /// Only pages that hold data are touched: zeroing the holes of a sparse file may allocate them.
+    pub(crate) fn clear_tail(&mut self, tail: &mut Tail) -> Result<bool> {
+        let path = FileName::Segment(tail.header.base_offset).path(self.dir);
+        let unreadable = |e| Error::io("read", &path, e);
+        let data = data_ranges(&*tail.file, tail.position..tail.header.bytes).map_err(unreadable)?;
+        if data.is_empty() {
+            return Ok(false);
+        }
+        let offsets = Window::new(&*tail.file, &tail.header).valid_offsets(tail.position).map_err(unreadable)?;
+        if offsets.is_some() && !self.copy(&*tail.file, &path, tail.position, offsets.clone()) {
+            self.saved.push(QuarantinedTail { path, offsets, is_copy: false });
+            tail.is_frozen = true;
+        } else if !seeded_bug!("resurrected_tail") {
+            match data.into_iter().try_for_each(|range| tail.file.zero(range)) {
+                // A copy-on-write file system needs space even to overwrite.
+                Err(error) if is_full(&error) => tail.is_frozen = true,
+                zeroed => zeroed.map_err(|e| Error::io("zero", &path, e))?,
+            }
+        }
+        Ok(true)
+    }
+
+    /// Copies a segment from `position` on to the quarantine. Returns whether the copy is on the disk.
+    fn copy(&mut self, file: &dyn File, path: &Path, position: u64, offsets: Option<Range<Offset>>) -> bool {
+        if seeded_bug!("recovery_destroys_valid_batches") {
+            return true;
+        }
+        let copy = || {
+            let data = data_ranges(file, position..file.len()?)?;
+            let needed = FIRST_FRAME + data.iter().map(|range| range.end - range.start).sum::<u64>();
+            if self.fs.free_space(self.dir)? < needed.saturating_add(self.min_free) {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
+            self.quarantine.save_tail(self.fs, path, position)
+        };
+        copy().map(|path| self.saved.push(QuarantinedTail { path, offsets, is_copy: true })).is_ok()
+    }
+}

@@ -1,0 +1,315 @@
+//! What recovery reports. The failure to guard against: synced records are cut as a torn tail, or a lost file makes
+//! offsets restart, and nobody hears of it.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use headwater::fs::simulated::{Fault, FaultKind, OpKind};
+use headwater::fs::{Fs, Simulated};
+use headwater::time::Clock;
+use headwater::{Alert, Broker, CleanupPolicy, Ended, Error, Record, Timestamp, Topic};
+
+use crate::support::{
+    DATA, SMALL, builder_on, close, files, machine, numbered, open_on, quick, reader, segments, small_topic, until,
+    values,
+};
+
+/// A byte of the first record of a segment.
+const FIRST_RECORD: usize = 4096 + 80;
+
+fn send_synced(topic: &Topic, values: impl IntoIterator<Item = String>) {
+    let mut producer = topic.producer().expect("a producer");
+    for value in values {
+        producer.send(Record::new(&value).partition(0)).expect("sent");
+    }
+}
+
+fn alerts(broker: &Broker) -> Vec<Alert> {
+    broker.alerts().expect("a listener").try_iter().map(|alert| alert.expect("none missed")).collect()
+}
+
+fn contains(fs: &Simulated, path: &Path, value: &str) -> bool {
+    fs.read_file(path).expect("there").windows(value.len()).any(|bytes| bytes == value.as_bytes())
+}
+
+/// Asserts that the log still ends at `end`, and that a reader is told that the first record is corrupt.
+#[track_caller]
+fn assert_first_record_is_corrupt(fs: &Simulated, end: u64) {
+    let broker = open_on(fs);
+    let topic = small_topic(&broker, "t");
+    assert_eq!(topic.offsets(0).expect("partition 0"), 0..end);
+    let refusal = reader(&topic).poll(Duration::ZERO).map(drop).expect_err("the first record is corrupt");
+    assert!(matches!(&refusal, Error::Damaged(damage) if (damage.from, damage.to) == (0, 1)), "{refusal}");
+    reader(&topic).poll(Duration::ZERO).map(drop).expect_err("a second reader, but no second alert");
+    assert!(matches!(&*alerts(&broker), [Alert::CorruptionFound { damage }] if damage.to == 1));
+    assert_eq!(topic.producer().expect("a producer").send(Record::new("next")).expect("sent").offset, end);
+}
+
+#[test]
+fn a_flipped_bit_in_synced_records_is_corruption_once_the_writer_has_been_idle_for_a_second() {
+    let (fs, clock) = (machine(), Clock::manual(Timestamp(0)));
+    let topic = small_topic(&builder_on(&fs).clock(clock.clone()).open().expect("a broker"), "t");
+    for round in 1..=2 {
+        send_synced(&topic, numbered(0..10));
+        clock.advance(Duration::from_secs(1));
+        let after = fs.crash(0);
+        after.corrupt(&segments(&fs, &topic)[0], |bytes| bytes[FIRST_RECORD] ^= 1).expect("there");
+        assert_first_record_is_corrupt(&after, 10 * round);
+    }
+}
+
+#[test]
+fn a_synced_append_waits_for_one_fsync_only() {
+    let fs = machine();
+    let topic = small_topic(&open_on(&fs), "t");
+    send_synced(&topic, numbered(0..1));
+    let before = fs.operations_of(OpKind::SyncData);
+    send_synced(&topic, numbered(0..50));
+    assert_eq!(fs.operations_of(OpKind::SyncData) - before, 50);
+}
+
+#[test]
+fn a_thread_syncs_the_control_file_of_an_idle_partition() {
+    let fs = Simulated::memory();
+    let topic = small_topic(&open_on(&fs), "t");
+    let (synced, seen) = std::sync::mpsc::channel();
+    fs.on_operation(move |_, operation| {
+        if operation.kind == OpKind::SyncData && std::thread::current().name() == Some("headwater-checkpoint") {
+            let _ = synced.send(operation.path.to_path_buf());
+        }
+    });
+    send_synced(&topic, numbered(0..1));
+    until("the control file is synced", || seen.try_recv().is_ok_and(|path| path.ends_with("control")));
+}
+
+#[test]
+fn a_flipped_bit_in_the_last_synced_record_is_corruption_right_after_a_kill() {
+    let fs = machine();
+    let topic = small_topic(&open_on(&fs), "t");
+    send_synced(&topic, numbered(0..1));
+    let after = fs.kill();
+    after.corrupt(&segments(&fs, &topic)[0], |bytes| bytes[FIRST_RECORD] ^= 1).expect("there");
+    assert_first_record_is_corrupt(&after, 1);
+}
+
+#[test]
+fn a_flipped_bit_in_unsynced_records_is_corruption_if_only_the_process_died() {
+    let fs = machine();
+    let topic = small_topic(&open_on(&fs), "t");
+    for value in numbered(0..10) {
+        quick(&topic).send(Record::new(&value)).expect("sent");
+    }
+    let after = fs.kill();
+    after.corrupt(&segments(&fs, &topic)[0], |bytes| bytes[FIRST_RECORD] ^= 1).expect("there");
+    let broker = open_on(&after.kill());
+    let corrupt = small_topic(&broker, "t").recovery().next().expect("a partition").corrupt.clone();
+    assert_eq!(alerts(&broker), [Alert::CorruptionFound { damage: corrupt[0].clone().into() }]);
+    assert_first_record_is_corrupt(&after, 10);
+}
+
+/// Ten synced records whose recovery point a power cut has lost, with a flipped bit in the record at `bad`.
+fn corrupt_behind_the_recovery_point(bad: usize) -> (Simulated, PathBuf) {
+    let fs = machine();
+    let topic = small_topic(&open_on(&fs), "t");
+    send_synced(&topic, (0..10).map(|number| format!("record {number}")));
+    let (after, segment) = (fs.crash(0), segments(&fs, &topic).remove(0));
+    let flip = |bytes: &mut Vec<u8>| {
+        let value = format!("record {bad}");
+        let at = bytes.windows(value.len()).position(|bytes| bytes == value.as_bytes()).expect("it was synced");
+        bytes[at] ^= 1;
+    };
+    after.corrupt(&segment, flip).expect("there");
+    (after, segment)
+}
+
+#[test]
+fn valid_batches_behind_a_cut_are_copied_and_every_later_listener_hears_of_it() {
+    let (fs, segment) = corrupt_behind_the_recovery_point(2);
+    let broker = open_on(&fs);
+    let topic = small_topic(&broker, "t");
+    let report = topic.recovery().next().expect("a partition");
+    let [saved] = &*report.quarantined else { panic!("{report:?}") };
+    assert_eq!((report.end_offset, saved.offsets.clone(), saved.is_copy), (2, Some(3..10), true));
+    assert!(saved.path.starts_with(Path::new(DATA).join("quarantine")), "{saved:?}");
+    let durable = fs.crash(0);
+    assert!(contains(&durable, &saved.path, "record 9") && !contains(&durable, &segment, "record 9"));
+    for _ in 0..2 {
+        let [alert @ Alert::LogTruncated { end_offset: 2, .. }] = &*alerts(&broker) else { panic!("no alert") };
+        assert!(alert.to_string().contains(&*saved.path.to_string_lossy()), "{alert}");
+    }
+}
+
+#[test]
+fn valid_batches_stay_in_the_partition_if_they_cannot_be_copied_and_never_come_back() {
+    for (bad, is_disk_full) in [(0, true), (2, true), (2, false)] {
+        let (fs, _) = corrupt_behind_the_recovery_point(bad);
+        // Otherwise the copy would fit, but take the space that is to be left free.
+        fs.set_capacity(if is_disk_full { 0 } else { 1 << 30 });
+        let broker = builder_on(&fs).min_free_bytes(if is_disk_full { 0 } else { 1 << 30 }).open().expect("a broker");
+        let topic = small_topic(&broker, "t");
+        assert_eq!(values(&topic).len(), bad);
+        let [Alert::LogTruncated { quarantined, .. }] = &*alerts(&broker) else { panic!("no alert") };
+        let [saved] = &**quarantined else { panic!("{quarantined:?}") };
+        assert!(!saved.is_copy && contains(&fs, &saved.path, "record 9"), "{saved:?}");
+
+        // As long as the old record, so that the next old one would follow it.
+        fs.set_capacity(u64::MAX);
+        send_synced(&topic, ["RECORD !".into()]);
+        close(broker);
+        let after = fs.crash(0);
+        assert_eq!(values(&small_topic(&open_on(&after), "t"))[bad..], ["RECORD !"]);
+        assert!(contains(&after, &saved.path, "record 9"));
+    }
+}
+
+#[test]
+fn a_partition_is_readable_where_a_full_disk_refuses_every_write() {
+    let (fs, _) = corrupt_behind_the_recovery_point(9);
+    let broker = open_on(&fs);
+    for kind in [OpKind::WriteAt, OpKind::Zero, OpKind::Allocate] {
+        fs.fail(Fault::forever(FaultKind::Enospc).only(kind));
+    }
+    let topic = small_topic(&broker, "t");
+    assert_eq!(values(&topic).len(), 9);
+    fs.heal();
+    send_synced(&topic, ["next".into()]);
+    assert_eq!(values(&small_topic(&open_on(&fs.crash(0)), "t"))[9..], ["next"]);
+}
+
+#[test]
+fn a_lost_page_with_the_same_boot_id_is_handled_like_a_power_cut() {
+    let fs = machine();
+    let topic = small_topic(&open_on(&fs), "t");
+    send_synced(&topic, numbered(0..5));
+    for _ in 0..20 {
+        quick(&topic).send(Record::new(&[7; 5000])).expect("sent");
+    }
+    let after = fs.kill();
+    after.corrupt(&segments(&fs, &topic)[0], |bytes| bytes[8192..12_288].fill(0)).expect("there");
+    let topic = small_topic(&open_on(&after), "t");
+    let report = topic.recovery().next().expect("a partition");
+    assert_eq!((report.ended, report.quarantined.len()), (Ended::MachineDied, 2), "{report:?}");
+    send_synced(&topic, numbered(5..6));
+    assert_eq!(values(&topic), numbered(0..6));
+}
+
+#[test]
+fn a_compacted_topic_is_compacted_after_a_kill_without_another_append() {
+    let fs = machine();
+    let broker = open_on(&fs);
+    let topic =
+        broker.topic("t").segment_bytes(SMALL).cleanup_policy(CleanupPolicy::Compact).create().expect("a topic");
+    let mut producer = topic.producer().expect("a producer");
+    for _ in 0..20 {
+        producer.send(Record::new(&[7; 10_000]).key("same")).expect("sent");
+    }
+    let broker = open_on(&fs.kill());
+    let topic = broker.topic("t").open().expect("it opens");
+    broker.housekeep().expect("a pass");
+    assert!(values(&topic).len() < 20);
+}
+
+/// Exchanges the content of two files.
+fn swap(fs: &Simulated, one: &Path, other: &Path) {
+    let mut bytes = fs.read_file(one).expect("there");
+    fs.corrupt(other, |theirs| std::mem::swap(theirs, &mut bytes)).expect("there");
+    fs.corrupt(one, |ours| *ours = bytes).expect("there");
+}
+
+#[test]
+fn a_partition_whose_records_are_gone_is_refused_however_the_session_ended() {
+    let (fs, clock) = (machine(), Clock::manual(Timestamp(0)));
+    let broker = builder_on(&fs).clock(clock.clone()).open().expect("a broker");
+    let (topic, other) = (small_topic(&broker, "t"), small_topic(&broker, "other"));
+    send_synced(&topic, numbered(0..3));
+    send_synced(&other, numbered(0..2));
+    clock.advance(Duration::from_secs(1));
+    let [ours, theirs] = [&topic, &other].map(|topic| files(&fs, topic, ""));
+    let ([segment, control], [other_segment, other_control]) = (&*ours, &*theirs) else { panic!("{ours:?}") };
+    let (killed, crashed) = (fs.kill(), fs.crash(0));
+    close(broker);
+    type Change<'a> = (&'a str, &'a dyn Fn(&Simulated));
+    let changes: [Change<'_>; 7] = [
+        ("no segment", &|fs| fs.remove(segment).expect("there")),
+        ("empty segment", &|fs| fs.corrupt(segment, Vec::clear).expect("there")),
+        ("short segment", &|fs| fs.corrupt(segment, |bytes| bytes.truncate(SMALL as usize / 2)).expect("there")),
+        ("swapped segment", &|fs| swap(fs, segment, other_segment)),
+        ("swapped directory", &|fs| ours.iter().zip([other_segment, other_control]).for_each(|(a, b)| swap(fs, a, b))),
+        ("empty directory", &|fs| ours.iter().for_each(|path| fs.remove(path).expect("there"))),
+        ("no directory", &|fs| fs.remove_dir(control.parent().expect("a directory")).expect("there")),
+    ];
+    for (ended, fs) in [("killed", killed), ("crashed", crashed), ("closed", fs)] {
+        for (what, change) in changes {
+            let fs = fs.kill();
+            change(&fs);
+            let before = fs.read_file(segment).ok();
+            // The first attempt must not leave anything that makes the second succeed.
+            for _ in 0..2 {
+                let opened = open_on(&fs).topic("t").open();
+                assert!(opened.as_ref().is_err_and(Error::is_damaged), "{ended}, {what}: {opened:?}");
+            }
+            assert!(fs.read_file(segment).ok() == before, "{ended}, {what}: the segment was changed");
+        }
+    }
+}
+
+#[test]
+fn a_lost_control_file_is_rebuilt_with_an_alert() {
+    let fs = machine();
+    let broker = open_on(&fs);
+    let topic = small_topic(&broker, "t");
+    send_synced(&topic, numbered(0..3));
+    let control = files(&fs, &topic, "control").remove(0);
+    close(broker);
+    for is_missing in [true, false] {
+        let fs = fs.kill();
+        if is_missing { fs.remove(&control) } else { fs.corrupt(&control, |bytes| bytes.truncate(50)) }.expect("there");
+        let broker = open_on(&fs);
+        assert_eq!(values(&small_topic(&broker, "t")), numbered(0..3));
+        assert!(matches!(&*alerts(&broker), [Alert::FileRebuilt { path, .. }] if *path == control));
+    }
+}
+
+#[test]
+fn a_retry_is_still_a_duplicate_after_all_producer_snapshots_were_lost() {
+    let is_new = |topic: &Topic| {
+        let mut producer = topic.producer_builder().build_idempotent("loader").expect("a producer");
+        producer.send(1, Record::new("once")).expect("sent").is_new()
+    };
+    let fs = machine();
+    let broker = open_on(&fs);
+    let topic = small_topic(&broker, "t");
+    assert!(is_new(&topic));
+    let killed = fs.kill();
+    close(broker);
+    for fs in [killed, fs.kill()] {
+        files(&fs, &topic, ".producers").iter().for_each(|path| fs.remove(path).expect("there"));
+        let broker = open_on(&fs);
+        assert!(!is_new(&small_topic(&broker, "t")));
+        assert!(matches!(&*alerts(&broker), [Alert::FileRebuilt { .. }]));
+        assert!(!is_new(&small_topic(&open_on(&fs.crash(0)), "t")), "the repair was forgotten");
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn recovery_and_its_copy_allocate_nothing_for_the_holes_of_a_segment() {
+    use headwater::fs::Disk;
+
+    let dir = crate::support::directory();
+    let broker = Broker::open(dir.path()).expect("a broker");
+    let topic = broker.topic("t").flush_interval(None).create().expect("a topic");
+    for _ in 0..10 {
+        quick(&topic).send(Record::new(&[7; 5000])).expect("sent");
+    }
+    let segment = dir.path().join("topics").join(format!("{}-0/{:020}.log", topic.id(), 0));
+    drop((topic, broker));
+    Disk.open(&segment).and_then(|file| file.write_at(&[0; 4096], 12_288)).expect("a page is lost");
+    let before = Disk.allocated(&segment).expect("there");
+    let topic = Broker::open(dir.path()).and_then(|broker| broker.topic("t").open()).expect("it opens");
+    let report = topic.recovery().next().expect("a partition");
+    assert_eq!((report.ended, report.end_offset), (Ended::MachineDied, 1));
+    // The file system may take a block for its own bookkeeping.
+    assert!(Disk.allocated(&segment).expect("there") <= before + 8192);
+    assert!(Disk.allocated(&report.quarantined[0].path).expect("a copy") < 1 << 20);
+}
