@@ -16,7 +16,9 @@ use crate::attachment::{Attached, Attachment, PortGauge};
 use crate::auth::caller::Caller;
 use crate::auth::principal::Principal;
 use crate::auth::resource::{Operation, Resource};
+use crate::backup::{self, Backup, BackupReport};
 use crate::error::{Error, Result};
+use crate::fs::Fs;
 use crate::group::Groups;
 use crate::housekeeper::Housekept;
 use crate::ledger::Ledger;
@@ -87,13 +89,16 @@ pub struct Broker {
     ports: Arc<Mutex<Vec<OpenPort>>>,
     /// What runs for this broker.
     attachment: Arc<Attachment>,
+    /// Where backups are written.
+    backup_fs: Arc<dyn Fs>,
 }
 
 impl Broker {
     /// Opens a directory, or makes it. What a crash left is put right when a topic is opened.
     ///
     /// # Errors
-    /// [`Error::Locked`] if another broker has it, [`Error::NotADataDirectory`] if something else lies there,
+    /// [`Error::Locked`] if another broker has it, [`Error::NotADataDirectory`] if something else lies there or a
+    /// file such as `meta` is missing, corrupt or outdated,
     /// [`Error::MemberDirectory`] if it is that of a cluster's member, [`Error::UnsupportedVersion`], [`Error::Io`].
     pub fn open(path: impl AsRef<Path>) -> Result<Self> {
         Self::builder().data_dir(path).open()
@@ -254,7 +259,7 @@ impl Broker {
     /// appended come back. A topic made anew under the name is another one, with another [id](crate::Topic::id);
     /// committed offsets are those of the old one, and do not count for it.
     ///
-    /// It takes as long as it takes to remove the files: about 14 ms for each segment of 64 MiB on ext4.
+    /// It works on a full disk. It takes as long as it takes to remove the files: about 14 ms for each segment of 64 MiB on ext4.
     ///
     /// ```
     /// use headwater::{Broker, Record};
@@ -304,7 +309,52 @@ impl Broker {
         self.registry.home().housekeeper.pass()
     }
 
-    /// The directory.
+    /// Writes a consistent copy of the data directory to `target`, while the broker goes on working. Blocks until the
+    /// copy is fsynced. To restore it, open it as a data directory.
+    ///
+    /// The copy has every record, committed offset and queue ack that was acknowledged before the call, except what
+    /// retention, compaction or a deletion removed meanwhile. No committed offset is beyond the end of its log, and a
+    /// transaction is either complete or not committed. [Backup and restore](crate::docs::operations#backup-and-restore)
+    /// has the details.
+    ///
+    /// `target` must be empty or not exist, and must be outside the data directory. A backup that fails removes what it
+    /// wrote. One that a crash interrupts cannot be opened. A broker [in memory](Self::in_memory) writes to the disk.
+    ///
+    /// ```
+    /// use headwater::{Broker, Record};
+    /// # fn main() -> headwater::Result<()> {
+    /// # let dir = tempfile::tempdir().expect("a directory");
+    /// # let (data, copy) = (dir.path().join("data"), dir.path().join("copy"));
+    /// let broker = Broker::open(data)?;
+    /// broker.topic("orders").create()?.producer()?.send(Record::new(b"paid 19.90"))?;
+    /// broker.backup(&copy)?;
+    ///
+    /// let restored = Broker::open(&copy)?;
+    /// assert_eq!(restored.topic("orders").open()?.offsets(0)?, 0..1);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// - [`Error::Io`] of the kind `DirectoryNotEmpty` if `target` is not empty, and [`Error::InvalidConfig`] if it is
+    ///   inside the data directory.
+    /// - [`Error::StorageFull`] if less than [`min_free_bytes`](BrokerBuilder::min_free_bytes) would be left there.
+    /// - [`Error::Damaged`] if a record is corrupt, unless the broker [skips damage](BrokerBuilder::on_damage).
+    /// - [`Error::Unsupported`] in a cluster: one node does not hold a consistent state.
+    /// - [`Error::Timeout`] if for a minute the transaction log never stood still long enough.
+    /// - [`Error::Denied`] without `Alter` on the cluster; [`Error::Closed`]; [`Error::Io`].
+    pub fn backup(&self, target: impl AsRef<Path>) -> Result<BackupReport> {
+        self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
+        let home = self.registry.home();
+        home.check_open()?;
+        if home.is_node()? {
+            return Err(backup::unsupported_in_cluster());
+        }
+        let backup = Backup { from: &home.fs, to: &self.backup_fs, on_damage: home.on_damage, min_free: home.min_free };
+        backup.run(&home.dir, target.as_ref())
+    }
+
+    /// The directory. If a relative path was given, this is the absolute path that it meant when the broker was opened.
     pub fn data_dir(&self) -> &Path {
         &self.registry.home().dir
     }

@@ -38,14 +38,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::batch::{BatchError, BatchView, Compression, compression};
-use crate::config::TopicConfig;
+use crate::config::{PARTITIONS_MAX, TopicConfig};
+use crate::data_dir::{self, TOPICS};
 use crate::error::{Damage, Error, Result};
-use crate::fs::{Disk, Fs};
-use crate::meta::{META, Meta};
+use crate::fs::{Disk, File, Fs};
+use crate::meta::{Entry, Meta};
+use crate::producer_state::ids;
 use crate::record::RecordView;
 use crate::storage::checkpoint::{Control, Left, Owner};
 use crate::storage::frame::{Frame, HEAD_LEN};
-use crate::storage::name::{FileName, partition_dir};
+use crate::storage::name::partition_dir;
 use crate::storage::recovery::{OFFSETS_MAX, TornTail};
 use crate::storage::segment::{Compacted, FIRST_FRAME, Header, NoHeader, Span, VERSION_SUPPORTED};
 use crate::storage::window::{Window, has_bytes};
@@ -55,8 +57,8 @@ use crate::types::{Offset, TopicName, TopicPartition};
 #[derive(Debug)]
 pub struct Directory {
     fs: Arc<dyn Fs>,
-    topics_dir: PathBuf,
-    meta: Meta,
+    dir: PathBuf,
+    topics: BTreeMap<TopicName, Entry>,
 }
 
 /// What lies at the next place of a partition.
@@ -85,36 +87,71 @@ pub struct PartitionReport {
     /// What the next broker will cut from the end: batches that were being written when the last one died, and that were
     /// never acked at [`Acks::Synced`](crate::Acks::Synced). A broker that is writing just now may leave one, too.
     pub torn: Option<TornTail>,
+    /// The offsets of valid batches behind the torn tail, in its segment. The next broker moves them to `quarantine/`.
+    pub behind_torn: Option<Range<Offset>>,
 }
 
 impl Directory {
     /// Reads which topics there are.
     ///
     /// # Errors
-    /// [`Error::NotADataDirectory`] if there is none, or its list of topics makes no sense;
+    /// [`Error::NotADataDirectory`] if there is none, or its list of topics is missing or corrupt;
     /// [`Error::UnsupportedVersion`], [`Error::Io`].
     pub fn open(dir: impl AsRef<Path>) -> Result<Self> {
         Self::open_on(Arc::new(Disk), dir.as_ref())
     }
 
     fn open_on(fs: Arc<dyn Fs>, dir: &Path) -> Result<Self> {
-        let refuse = |reason: &str| Error::NotADataDirectory { path: dir.into(), reason: reason.into() };
-        let names = fs.list(dir).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => refuse("there is no such directory"),
-            io::ErrorKind::NotADirectory => refuse("it is a file"),
-            _ => Error::io("list", dir, error),
-        })?;
-        if !names.iter().any(|name| name == META || name == "topics") {
-            return Err(refuse("it holds no topics"));
-        }
+        data_dir::check_used(&*fs, dir)?;
         let meta = Meta::open(Arc::clone(&fs), dir.into())?;
-        Ok(Self { fs, topics_dir: dir.join("topics"), meta })
+        let meta = if meta.has_file() { meta } else { data_dir::check(&fs, dir)? };
+        Ok(Self { fs, dir: dir.into(), topics: meta.topics().into_iter().collect() })
+    }
+
+    /// Opens a directory even if its list of topics is missing, corrupt or outdated, to get the records out.
+    ///
+    /// A topic that has records and is not listed gets the name `unlisted-<topic id>` and default settings.
+    ///
+    /// # Errors
+    /// [`Error::NotADataDirectory`] if no broker has used it; [`Error::UnsupportedVersion`], [`Error::Io`].
+    pub fn salvage(dir: impl AsRef<Path>) -> Result<Self> {
+        let (fs, dir): (Arc<dyn Fs>, _) = (Arc::new(Disk), dir.as_ref());
+        data_dir::check_used(&*fs, dir)?;
+        let partitions = data_dir::partitions(&*fs, dir)?.unwrap_or_default();
+        let meta = match Meta::open(Arc::clone(&fs), dir.into()) {
+            Err(Error::NotADataDirectory { .. }) => None,
+            opened => Some(opened?),
+        };
+        let mut topics: BTreeMap<_, _> = meta.iter().flat_map(Meta::topics).collect();
+        for Owner { topic: id, partition } in data_dir::unlisted(&*fs, dir, meta.as_ref(), &partitions, false)? {
+            let listed = topics.iter().find(|(_, entry)| entry.id == id).map(|(name, _)| name.clone());
+            let name = listed.map_or_else(|| TopicName::new(&format!("unlisted-{id}")), Ok)?;
+            let entry = topics.entry(name).or_insert_with(|| Entry { id, config: Arc::default() });
+            Arc::make_mut(&mut entry.config).partitions = partition.saturating_add(1).min(PARTITIONS_MAX);
+        }
+        Ok(Self { fs, dir: dir.into(), topics })
+    }
+
+    /// Checks that the files outside the partitions exist, are intact and belong together, as a broker does when it
+    /// opens the directory.
+    ///
+    /// # Errors
+    /// The error that a broker would return: [`Error::NotADataDirectory`], [`Error::UnsupportedVersion`], [`Error::Io`].
+    pub fn check(&self) -> Result<()> {
+        data_dir::check(&self.fs, &self.dir)?;
+        ids::read_file(&*self.fs, &self.dir).map(drop)
+    }
+
+    /// Returns the file system and the path of the directory.
+    #[cfg(feature = "network")]
+    pub(crate) fn location(&self) -> (&dyn Fs, &Path) {
+        (&*self.fs, &self.dir)
     }
 
     /// The topics with their settings, in the order of their names. Those that begin with two underscores are the
     /// broker's own.
     pub fn topics(&self) -> Vec<(TopicName, Arc<TopicConfig>)> {
-        self.meta.topics().into_iter().map(|(name, entry)| (name, entry.config)).collect()
+        self.topics.iter().map(|(name, entry)| (name.clone(), Arc::clone(&entry.config))).collect()
     }
 
     /// All partitions of all topics, in order.
@@ -130,19 +167,48 @@ impl Directory {
     ///
     /// # Errors
     /// [`Error::UnknownTopic`], [`Error::UnknownPartition`]; [`Error::UnsupportedVersion`] for files of a later release,
-    /// [`Error::Unsupported`] for records that this build cannot uncompress; [`Error::Io`].
+    /// [`Error::Unsupported`] for records that this build cannot uncompress; [`Error::Io`];
+    /// [`Error::TopicDeleted`] if a running broker has deleted the topic meanwhile.
     pub fn read(
         &self,
         partition: &TopicPartition,
         mut see: impl FnMut(Seen<'_>) -> ControlFlow<()>,
     ) -> Result<PartitionReport> {
         let TopicPartition { topic, partition: number } = partition;
-        let entry = self.meta.find(topic).ok_or_else(|| Error::UnknownTopic { topic: topic.to_string() })?;
+        let entry = self.topics.get(topic).ok_or_else(|| Error::UnknownTopic { topic: topic.to_string() })?;
         let partitions = entry.config.partitions;
         if *number >= partitions {
             return Err(Error::UnknownPartition { topic: topic.to_string(), partition: *number, partitions });
         }
-        let mut walk = Walk::new(self, partition, Owner { topic: entry.id, partition: *number }, &mut see)?;
+        let owner = Owner { topic: entry.id, partition: *number };
+        let dir = partition_dir(&self.dir.join(TOPICS), owner.topic, owner.partition);
+        let is_deleted = || {
+            let meta = Meta::open(Arc::clone(&self.fs), self.dir.clone());
+            let is_gone = |meta: &Meta| meta.deleted().contains(&owner.topic) || self.fs.list(&dir).is_err();
+            meta.is_ok_and(|meta| {
+                meta.has_file() && !meta.partition_counts().contains_key(&owner.topic) && is_gone(&meta)
+            })
+        };
+        let mut was_deleted = false;
+        let report = self.read_log(dir.clone(), partition, owner, &mut |seen| {
+            was_deleted = matches!(seen, Seen::Damage(_)) && is_deleted();
+            if was_deleted { ControlFlow::Break(()) } else { see(seen) }
+        });
+        if was_deleted || report.is_err() && is_deleted() {
+            return Err(Error::TopicDeleted { topic: topic.to_string() });
+        }
+        report
+    }
+
+    /// Reads the log in `dir`, which need not belong to a topic.
+    pub(crate) fn read_log(
+        &self,
+        dir: PathBuf,
+        partition: &TopicPartition,
+        owner: Owner,
+        see: &mut dyn FnMut(Seen<'_>) -> ControlFlow<()>,
+    ) -> Result<PartitionReport> {
+        let mut walk = Walk::new(&*self.fs, dir, partition, owner, see)?;
         match walk.run() {
             Ok(()) | Err(Stop::Told) => Ok(walk.report),
             Err(Stop::Failed(error)) => Err(error),
@@ -156,8 +222,6 @@ struct Walk<'a> {
     dir: PathBuf,
     owner: Owner,
     control: Option<Control>,
-    /// Everything that was committed must be there: only then is what lies behind a broken frame no torn tail (F-17).
-    is_whole: bool,
     see: &'a mut dyn FnMut(Seen<'_>) -> ControlFlow<()>,
     /// Its `offsets.end` is the offset that comes next.
     report: PartitionReport,
@@ -183,27 +247,19 @@ enum Ended {
     Sealed,
     /// With the log.
     Torn,
+    /// Before it was opened, a running broker deleted or compacted it.
+    Gone,
 }
-
-/// A segment, or what compaction has written to replace some.
-type Segments = BTreeMap<Offset, PathBuf>;
 
 impl<'a> Walk<'a> {
     fn new(
-        directory: &'a Directory,
+        fs: &'a dyn Fs,
+        dir: PathBuf,
         partition: &TopicPartition,
         owner: Owner,
         see: &'a mut dyn FnMut(Seen<'_>) -> ControlFlow<()>,
     ) -> Result<Self> {
-        let fs = &*directory.fs;
-        let dir = partition_dir(&directory.topics_dir, owner.topic, owner.partition);
         let control = Control::read(fs, &dir, owner)?;
-        let boot_id = fs.boot_id().map_err(|e| Error::io("read the boot id for", &dir, e))?;
-        let is_whole = control.is_some_and(|control| match control.left {
-            Left::Clean => true,
-            Left::Open => control.boot_id == boot_id,
-            Left::Fenced => false,
-        });
         let report = PartitionReport {
             partition: partition.clone(),
             offsets: 0..0,
@@ -211,31 +267,52 @@ impl<'a> Walk<'a> {
             segments: 0,
             damaged: 0,
             torn: None,
+            behind_torn: None,
         };
-        Ok(Self { fs, dir, owner, control, is_whole, see, report })
+        Ok(Self { fs, dir, owner, control, see, report })
     }
 
     fn run(&mut self) -> Result<(), Stop> {
-        let segments: Vec<_> = self.segments()?.into_iter().collect();
+        let mut segments = self.segments()?;
         let start = match (&self.control, segments.first()) {
             (Some(control), _) => control.log_start,
             (None, Some((base, _))) => *base,
             (None, None) => return self.damage(&self.dir.clone(), 0, OFFSETS_MAX, "the partition's files are missing"),
         };
         self.report.offsets = start..start;
-        for (at, (base, path)) in segments.iter().enumerate() {
-            let next = segments.get(at + 1).map(|(next, _)| *next);
-            if next.is_some_and(|next| next <= start) {
+        let mut at = 0;
+        while let Some((base, path)) = segments.get(at) {
+            at += 1;
+            let next = segments.get(at).map(|(next, _)| *next);
+            if next.is_some_and(|next| next <= self.report.offsets.end) {
                 continue; // let go of, and not yet removed
             }
             if *base > self.report.offsets.end {
+                self.skip_deleted()?;
+                if *base > self.report.offsets.end && !self.must_be_there(*base, 0, true) {
+                    let (path, reason) = (path.clone(), "the file before it is missing");
+                    self.report.torn =
+                        Some(TornTail { path, position: 0, reason, segments_removed: segments.len() - at + 1 });
+                    break;
+                }
                 self.damage(path, 0, *base, "the file before it is missing")?;
             }
-            if self.segment(*base, path, next)? == Ended::Torn {
-                if let Some(torn) = &mut self.report.torn {
-                    torn.segments_removed = segments.len() - at - 1;
+            match self.segment(*base, path, next)? {
+                Ended::Sealed => {}
+                Ended::Torn => {
+                    if let Some(torn) = &mut self.report.torn {
+                        torn.segments_removed = segments.len() - at;
+                    }
+                    break;
                 }
-                break;
+                Ended::Gone => {
+                    let now = self.segments()?;
+                    if now == segments {
+                        return Err(Error::io("open", path, io::ErrorKind::NotFound.into()).into());
+                    }
+                    self.skip_deleted()?;
+                    (segments, at) = (now, 0);
+                }
             }
         }
         let on_disk = self.control.map_or(0, |control| control.recovery_point.offset);
@@ -247,35 +324,15 @@ impl<'a> Walk<'a> {
     }
 
     /// The segments by their base offsets, as the next broker will have them (F-22).
-    fn segments(&self) -> Result<Segments> {
-        let names = match self.fs.list(&self.dir) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            listed => listed.map_err(|e| Error::io("list", &self.dir, e))?,
-        };
-        let (mut segments, mut swaps) = (Segments::new(), Segments::new());
-        for name in names.iter().filter_map(|name| FileName::parse(name)) {
-            match name {
-                FileName::Segment(base) => drop(segments.insert(base, name.path(&self.dir))),
-                FileName::Swap(base) => drop(swaps.insert(base, name.path(&self.dir))),
-                _ => {}
-            }
-        }
-        for (base, path) in swaps {
-            let header = self.fs.open_read(&path).and_then(|file| Header::read(&*file, base, self.owner));
-            if let Ok(Ok(Header { compacted: Some(compacted), .. })) = header {
-                segments.retain(|other, _| !(base..compacted.end_offset).contains(other));
-                segments.insert(base, path);
-            }
-        }
-        Ok(segments)
+    fn segments(&self) -> Result<Vec<(Offset, PathBuf)>> {
+        Ok(data_dir::segments(self.fs, &self.dir, self.owner)?.into_iter().collect())
     }
 
     /// Reads one segment; `next` is the base offset of the one behind it.
     fn segment(&mut self, base: Offset, path: &Path, next: Option<Offset>) -> Result<Ended, Stop> {
         let failed = |what| move |e| Error::io(what, path, e);
         let file = match self.fs.open_read(path) {
-            // A broker that is at work has let go of it meanwhile.
-            Err(error) if error.kind() == io::ErrorKind::NotFound && self.is_let_go(next)? => return Ok(Ended::Sealed),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Ended::Gone),
             opened => opened.map_err(failed("open"))?,
         };
         let len = file.len().map_err(failed("measure"))?;
@@ -287,12 +344,32 @@ impl<'a> Walk<'a> {
             Err(NoHeader::Damaged(reason)) => return self.without_header(base, path, next, reason),
         };
         let is_cut = len < header.bytes;
-        // No further than there are bytes, whatever it says.
-        let header = Header { bytes: header.bytes.min(len), ..header };
+        let damaged_before = self.report.damaged;
+        let ended = self.frames(&*file, Header { bytes: header.bytes.min(len), ..header }, path, next, is_cut)?;
+        // Recovery does not map a short file in which it has to go on, even if all its frames are there (F-17).
+        let point = self.control.map(|control| control.recovery_point);
+        let is_recovered = point.map_or(next.is_none(), |point| point.segment == base && point.offset > base);
+        if is_cut && is_recovered && self.report.damaged == damaged_before {
+            let end = std::mem::replace(&mut self.report.offsets.end, base.max(self.report.offsets.start));
+            self.damage(path, len, end, "the file is shorter than its header says")?;
+        }
+        Ok(ended)
+    }
+
+    /// Reads the frames of a segment. The size in `header` is no more than the file has.
+    fn frames(
+        &mut self,
+        file: &dyn File,
+        header: Header,
+        path: &Path,
+        next: Option<Offset>,
+        is_cut: bool,
+    ) -> Result<Ended, Stop> {
+        let (base, failed) = (header.base_offset, |what| move |e| Error::io(what, path, e));
         self.report.segments += 1;
         // What lies before the log start is read too, and not shown.
         let mut expected = base;
-        let mut window = Window::new(&*file, &header);
+        let mut window = Window::new(file, &header);
         let (mut position, mut reason) = (FIRST_FRAME, "the file ends too early");
         while position + HEAD_LEN <= header.bytes {
             match window.frame(position).map_err(failed("read"))? {
@@ -312,21 +389,25 @@ impl<'a> Walk<'a> {
             }
             let behind = window.next_whole(position, expected).map_err(failed("read"))?;
             // A broker that is at work may just have written it, and what follows.
-            window = Window::new(&*file, &header);
+            window = Window::new(file, &header);
             if window.span(position).map_err(failed("read"))?.is_ok_and(|span| follows(span, expected)) {
                 continue;
             }
+            // A frame that was written completely, and is not the last, is corrupt wherever it is (F-17).
+            let is_corrupt = self.must_be_there(base, position, next.is_some())
+                || !window.is_unwritten(position).map_err(failed("read"))?;
             match behind {
-                Some((resume, offset)) if self.must_be_there(base, position) => {
+                Some((resume, offset)) if is_corrupt => {
                     self.damage(path, position, offset, reason)?;
                     (expected, position) = (offset, resume);
                 }
-                _ if next.is_some() && self.must_be_there(base, position) => break,
+                _ if next.is_some() && is_corrupt => break,
                 _ if header.compacted.is_some() => break,
                 _ => {
-                    if has_bytes(&*file, position, header.bytes).map_err(failed("read"))? {
+                    if has_bytes(file, position, header.bytes).map_err(failed("read"))? {
                         let path = path.to_path_buf();
                         self.report.torn = Some(TornTail { path, position, reason, segments_removed: 0 });
+                        self.report.behind_torn = window.valid_offsets(position).map_err(failed("read"))?;
                     }
                     return Ok(Ended::Torn);
                 }
@@ -353,7 +434,7 @@ impl<'a> Walk<'a> {
         next: Option<Offset>,
         reason: &'static str,
     ) -> Result<Ended, Stop> {
-        if !self.must_be_there(base, FIRST_FRAME) {
+        if !self.must_be_there(base, FIRST_FRAME, true) {
             let (path, position) = (path.to_path_buf(), 0);
             self.report.torn = Some(TornTail { path, position, reason, segments_removed: 0 });
             return Ok(Ended::Torn);
@@ -366,19 +447,18 @@ impl<'a> Walk<'a> {
         Ok(Ended::Sealed)
     }
 
-    /// Whether what was committed there cannot have been lost with the power.
-    fn must_be_there(&self, segment: Offset, position: u64) -> bool {
-        let is_on_disk = |control: Control| {
-            let point = control.recovery_point;
-            (segment, position) < (point.segment, point.position)
-        };
-        self.is_whole || self.control.is_some_and(is_on_disk)
+    /// Returns whether this place was synced, or `otherwise` if there is no control file to tell (F-17).
+    fn must_be_there(&self, segment: Offset, position: u64, otherwise: bool) -> bool {
+        self.control.map_or(otherwise, |Control { recovery_point: point, left, .. }| {
+            left == Left::Clean || (segment, position) < (point.segment, point.position)
+        })
     }
 
-    /// Whether the log begins behind a segment by now.
-    fn is_let_go(&self, next: Option<Offset>) -> Result<bool> {
-        let control = Control::read(self.fs, &self.dir, self.owner)?;
-        Ok(next.zip(control).is_some_and(|(next, control)| next <= control.log_start))
+    /// Moves on to the log start, which a running broker may have advanced meanwhile.
+    fn skip_deleted(&mut self) -> Result<()> {
+        let start = Control::read(self.fs, &self.dir, self.owner)?.map_or(0, |control| control.log_start);
+        self.report.offsets.end = self.report.offsets.end.max(start);
+        Ok(())
     }
 
     fn batch(&mut self, batch: &BatchView<'_>, path: &Path, position: u64) -> Result<(), Stop> {
@@ -394,7 +474,7 @@ impl<'a> Walk<'a> {
             },
         };
         let plain = inflated.as_deref().map_or(*batch, |plain| BatchView::parse(plain).expect("a batch comes out"));
-        for record in plain.records_from(self.report.offsets.start) {
+        for record in plain.records_from(self.report.offsets.end) {
             match record {
                 Ok(record) => {
                     self.report.records += 1;

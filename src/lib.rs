@@ -437,6 +437,8 @@ pub(crate) mod partition;
 pub(crate) mod meta;
 pub(crate) mod housekeeper;
 pub(crate) mod topic;
+pub(crate) mod data_dir;
+pub(crate) mod backup;
 pub(crate) mod registry;
 pub(crate) mod topic_builder;
 pub(crate) mod journal;
@@ -486,6 +488,7 @@ pub use attachment::ClientSnapshot;
 pub use auth::{
     Acl, Action, Authorizer, NameMatch, Operation, Permission, Principal, Resource, ResourceKind, ResourcePattern,
 };
+pub use backup::BackupReport;
 pub use batch::Headers;
 pub use broker::{Broker, BrokerBuilder};
 pub use config::{

@@ -2,6 +2,9 @@
 //!
 //! `meta` is text, one topic a line, rewritten as a whole under another name and then renamed: whoever opens the
 //! directory sees the old list or the new one (F-3).
+//!
+//! Two kinds of empty files go with it. `initialized` shows that `meta` has existed, so that its loss is noticed. A
+//! tombstone, `deleted-<topic id>`, deletes a topic when the disk is too full to rewrite `meta`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,11 +17,15 @@ use crate::fs::Fs;
 use crate::ring::Notify;
 use crate::sync::plain::Mutex;
 use crate::sync::{AtomicU64, Ordering};
-use crate::types::{TopicId, TopicName};
+use crate::types::{PartitionId, TopicId, TopicName};
 
 /// The file (F-3).
 pub(crate) const META: &str = "meta";
 const META_NEW: &str = "meta.new";
+/// The empty file that is created once `meta` is durable.
+pub(crate) const INITIALIZED: &str = "initialized";
+/// The prefix of an empty file that overrules the line of one topic; the topic's id follows.
+const TOMBSTONE: &str = "deleted-";
 const FIRST_LINE: &str = "headwater meta "; // F-3: followed by the version
 const VERSION: u32 = 2; // F-18
 /// The settings that version 1 knew; it has no deleted topics.
@@ -31,6 +38,7 @@ pub(crate) struct Meta {
     dir: PathBuf,
     /// Guards the list and the file, also while it is written; nothing else is taken under it.
     list: Mutex<List>,
+    has_file: bool,
     version: AtomicU64,
     changed: Notify,
 }
@@ -42,6 +50,20 @@ struct List {
     topics: BTreeMap<TopicName, Entry>,
     /// Topics whose directories may still be there.
     deleted: BTreeSet<TopicId>,
+    /// Deleted topics that have a tombstone, because the file may still list them.
+    tombstones: BTreeSet<TopicId>,
+    /// Whether the file `initialized` exists.
+    is_initialized: bool,
+}
+
+/// Returns whether this entry of a data directory is only ever created after `meta`.
+pub(crate) fn proves_meta_existed(name: &str) -> bool {
+    name == INITIALIZED || parse_tombstone(name).is_some()
+}
+
+fn parse_tombstone(name: &str) -> Option<TopicId> {
+    let id = name.strip_prefix(TOMBSTONE).filter(|id| id.len() == 32)?;
+    u128::from_str_radix(id, 16).ok().map(TopicId)
 }
 
 /// A topic that is listed.
@@ -76,12 +98,36 @@ impl Meta {
     /// [`Error::UnsupportedVersion`], [`Error::NotADataDirectory`] for a list that makes no sense, [`Error::Io`].
     pub(crate) fn open(fs: Arc<dyn Fs>, dir: PathBuf) -> Result<Self> {
         let path = dir.join(META);
-        let list = match fs.read(&path) {
-            Ok(text) => parse(&path, &text)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => List::default(),
+        // Tombstones first: a running broker removes one only after it has rewritten the file.
+        let names = fs.list(&dir).map_err(|e| Error::io("list", &dir, e))?;
+        let (mut list, has_file) = match fs.read(&path) {
+            Ok(text) => (parse(&path, &text)?, true),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => (List::default(), false),
             Err(error) => return Err(Error::io("read", &path, error)),
         };
-        Ok(Self { fs, dir, list: Mutex::new(list), version: AtomicU64::new(0), changed: Notify::new() })
+        list.is_initialized = names.iter().any(|name| name == INITIALIZED);
+        list.tombstones = names.iter().filter_map(|name| parse_tombstone(name)).collect();
+        list.topics.retain(|_, entry| !list.tombstones.contains(&entry.id));
+        list.deleted.extend(&list.tombstones);
+        Ok(Self { fs, dir, list: Mutex::new(list), has_file, version: AtomicU64::new(0), changed: Notify::new() })
+    }
+
+    /// Returns whether the file existed when the list was opened.
+    pub(crate) fn has_file(&self) -> bool {
+        self.has_file
+    }
+
+    /// Returns the number of partitions of each topic.
+    pub(crate) fn partition_counts(&self) -> BTreeMap<TopicId, PartitionId> {
+        self.list.lock().topics.values().map(|entry| (entry.id, entry.config.partitions)).collect()
+    }
+
+    /// Returns the text of a `meta` file that lists only the topics for which `keep` is true.
+    pub(crate) fn print_only(&self, keep: impl Fn(TopicId) -> bool) -> String {
+        let mut list = self.list.lock().clone();
+        list.topics.retain(|_, entry| keep(entry.id));
+        list.deleted.clear();
+        print(&list)
     }
 
     /// A number that is another one whenever a topic was made, deleted or altered since.
@@ -143,9 +189,9 @@ impl Meta {
     pub(crate) fn add(&self, name: &TopicName, entry: Entry) -> Result<(), Unwritten> {
         let mut list = self.list.lock();
         list.topics.insert(name.clone(), entry);
-        let Err(unwritten) = self.write(&list) else { return Ok(()) };
+        let Err(unwritten) = self.write(&mut list) else { return Ok(()) };
         list.topics.remove(name);
-        let is_unchanged = unwritten.is_unchanged || self.write(&list).is_ok();
+        let is_unchanged = unwritten.is_unchanged || self.write(&mut list).is_ok();
         Err(Unwritten { is_unchanged, ..unwritten })
     }
 
@@ -166,7 +212,7 @@ impl Meta {
         }
         let id = (u128::from(self.fs.random()) << 64) | u128::from(self.fs.random());
         list.cluster = Some(id);
-        self.write(&list).map_err(|unwritten| {
+        self.write(&mut list).map_err(|unwritten| {
             list.cluster = None;
             unwritten.error
         })?;
@@ -184,13 +230,13 @@ impl Meta {
         let deleted = || Error::TopicDeleted { topic: name.to_string() };
         let before = list.topics.get_mut(name).filter(is_there).ok_or_else(deleted)?;
         let before = std::mem::replace(before, entry);
-        self.write(&list).map_err(|unwritten| {
+        self.write(&mut list).map_err(|unwritten| {
             list.topics.insert(name.clone(), before);
             unwritten.error
         })
     }
 
-    /// Takes a topic off the list, durably, and notes that its directories are to go.
+    /// Takes a topic off the list, durably, and notes that its directories are to go. Needs no free space.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`], [`Error::Io`], [`Error::StorageFull`]: the topic is there as it was.
@@ -199,16 +245,35 @@ impl Meta {
         let entry = list.topics.remove(name).ok_or_else(|| Error::UnknownTopic { topic: name.to_string() })?;
         let id = entry.id;
         list.deleted.insert(id);
-        let Err(unwritten) = self.write(&list) else { return Ok((id, Deletion::Done)) };
+        let Err(unwritten) = self.write(&mut list) else { return Ok((id, Deletion::Done)) };
+        if unwritten.error.is_full() && self.create_tombstone(&mut list, id).is_ok() {
+            let synced = self.fs.sync_dir(&self.dir).map_err(|e| Error::io("sync", &self.dir, e));
+            return Ok((id, synced.map_or_else(Deletion::Unknown, |()| Deletion::Done)));
+        }
         let new = list.clone();
         list.deleted.remove(&id);
         list.topics.insert(name.clone(), entry);
         // With the new list perhaps on the disk nothing may be acked on the strength of the old one.
-        if unwritten.is_unchanged || self.write(&list).is_ok() {
+        if unwritten.is_unchanged || self.write(&mut list).is_ok() {
             return Err(unwritten.error);
         }
         *list = new;
         Ok((id, Deletion::Unknown(unwritten.error)))
+    }
+
+    fn create_tombstone(&self, list: &mut List, id: TopicId) -> io::Result<()> {
+        let path = self.tombstone(id);
+        if self.fs.create(&path).is_err() {
+            // Even an empty file needs an inode, and on XFS free blocks too. A rename needs neither.
+            self.fs.rename(&self.dir.join(INITIALIZED), &path)?;
+            list.is_initialized = false;
+        }
+        list.tombstones.insert(id);
+        Ok(())
+    }
+
+    fn tombstone(&self, id: TopicId) -> PathBuf {
+        self.dir.join(format!("{TOMBSTONE}{id}"))
     }
 
     /// Topics that were deleted and may have left something.
@@ -218,10 +283,15 @@ impl Meta {
 
     /// Nothing of a deleted topic is left. The file says so when it is next written.
     pub(crate) fn forget(&self, id: TopicId) {
-        self.list.lock().deleted.remove(&id);
+        let mut list = self.list.lock();
+        list.deleted.remove(&id);
+        if list.tombstones.contains(&id) {
+            // There may be space now. If not, the tombstone stays until the next write.
+            let _ = self.write(&mut list);
+        }
     }
 
-    fn write(&self, list: &List) -> Result<(), Unwritten> {
+    fn write(&self, list: &mut List) -> Result<(), Unwritten> {
         let (path, new) = (self.dir.join(META), self.dir.join(META_NEW));
         let prepare = || -> io::Result<()> {
             match self.fs.remove(&new) {
@@ -241,7 +311,21 @@ impl Meta {
             move |e| Unwritten { error: Error::io("write", &path, e), is_unchanged }
         };
         prepare().map_err(unwritten(true))?;
-        put_in_place().map_err(unwritten(false))
+        put_in_place().map_err(unwritten(false))?;
+        self.update_markers(list);
+        Ok(())
+    }
+
+    /// Creates `initialized` and removes the tombstones, after a durable write. The next write repeats what fails.
+    fn update_markers(&self, list: &mut List) {
+        let initialized = self.dir.join(INITIALIZED);
+        for id in list.tombstones.clone() {
+            if self.fs.rename(&self.tombstone(id), &initialized).is_ok() {
+                list.tombstones.remove(&id);
+                list.is_initialized = true;
+            }
+        }
+        list.is_initialized = list.is_initialized || self.fs.create(&initialized).is_ok();
     }
 }
 
@@ -327,6 +411,7 @@ mod tests {
             cluster: Some(9),
             topics: [(name("a"), entry(1, 1)), (name("b.c"), entry(u128::MAX, 12))].into(),
             deleted: [TopicId(7)].into(),
+            ..List::default()
         }
     }
 

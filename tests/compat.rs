@@ -182,6 +182,8 @@ fn meta_of_version_2_has_every_setting_and_the_topics_that_were_deleted() {
     fs::write(directory.path().join("meta"), golden).expect("written");
     // What a deletion that was interrupted has left is removed; a directory that no line speaks of is not.
     let topics = directory.path().join("topics");
+    fs::remove_dir_all(topics.join("24f2399076e338496e710299543e3349-0"))
+        .expect("records that this file does not list");
     let (deleted, stranger) = (topics.join(format!("{:032x}-1", 7)), topics.join(format!("{:032x}-0", 70)));
     for dir in [&deleted, &stranger] {
         fs::create_dir(dir).expect("made");

@@ -11,7 +11,9 @@ use crate::alert::Alerts;
 use crate::auth::caller::Caller;
 use crate::auth::guard::{Authorizer, Guard, GuardSpec, Strictness};
 use crate::auth::principal::Principal;
+use crate::backup::{Backup, BackupReport};
 use crate::config::{COMPACTION_MEMORY_DEFAULT, OnDamage, TopicConfig};
+use crate::data_dir::{self, LOCK, TOPICS};
 use crate::error::{Error, Result};
 use crate::fs::{Disk, Fs, Simulated};
 use crate::group::Groups;
@@ -19,7 +21,6 @@ use crate::housekeeper::Housekeeper;
 use crate::ledger::Ledger;
 use crate::log::Workers;
 use crate::log::worker::Worker;
-use crate::meta::{META, Meta};
 use crate::partition;
 use crate::producer_state::ids::ProducerIds;
 use crate::quota::Limiter;
@@ -30,8 +31,6 @@ use crate::sync::plain::Mutex;
 use crate::time::Clock;
 use crate::topic::{Home, is_members};
 
-/// The file that is locked for as long as a broker has the directory (F-2).
-const LOCK: &str = "LOCK";
 /// Free space that is left alone, in bytes: one segment.
 const MIN_FREE_DEFAULT: u64 = 64 << 20;
 /// Topics that a broker may have unless it is told otherwise.
@@ -53,6 +52,7 @@ impl Broker {
         BrokerBuilder {
             data_dir: None,
             fs: Arc::new(Disk),
+            backup_fs: Arc::new(Disk),
             clock: Clock::system(),
             on_damage: OnDamage::default(),
             min_free: MIN_FREE_DEFAULT,
@@ -75,6 +75,8 @@ impl Broker {
 pub struct BrokerBuilder {
     data_dir: Option<PathBuf>,
     fs: Arc<dyn Fs>,
+    /// Where backups are written: `fs`, or the disk for a broker in memory.
+    backup_fs: Arc<dyn Fs>,
     clock: Clock,
     on_damage: OnDamage,
     min_free: u64,
@@ -91,7 +93,7 @@ pub struct BrokerBuilder {
 }
 
 impl BrokerBuilder {
-    /// The directory; it must be given.
+    /// The directory; it must be given. A relative path is resolved once, by [`open`](Self::open).
     #[doc(alias = "log.dirs")]
     pub fn data_dir(mut self, path: impl AsRef<Path>) -> Self {
         self.data_dir = Some(path.as_ref().to_path_buf());
@@ -109,12 +111,13 @@ impl BrokerBuilder {
     /// # }
     /// ```
     pub fn in_memory(self) -> Self {
-        self.fs(Simulated::memory()).data_dir("/memory").min_free_bytes(0)
+        Self { fs: Arc::new(Simulated::memory()), ..self }.data_dir("/memory").min_free_bytes(0)
     }
 
     /// Another file system than the disk: one that can be crashed, for tests.
     pub fn fs(mut self, fs: impl Fs) -> Self {
         self.fs = Arc::new(fs);
+        self.backup_fs = Arc::clone(&self.fs);
         self
     }
 
@@ -268,6 +271,30 @@ impl BrokerBuilder {
         self
     }
 
+    /// Backs up the data directory without opening it, as [`Broker::backup`] does. The directory may be in use by a
+    /// broker in another process; it is only read. [`on_damage`](Self::on_damage) and
+    /// [`min_free_bytes`](Self::min_free_bytes) apply.
+    ///
+    /// ```
+    /// use headwater::Broker;
+    /// # fn main() -> headwater::Result<()> {
+    /// # let dir = tempfile::tempdir().expect("a directory");
+    /// # let (data, copy) = (dir.path().join("data"), dir.path().join("copy"));
+    /// # Broker::open(&data)?.topic("orders").create()?;
+    /// let report = Broker::builder().data_dir(data).backup(copy)?;
+    /// assert_eq!(report.topics, 1);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Broker::backup`], and [`Error::NotADataDirectory`] if no broker could open the directory.
+    pub fn backup(self, target: impl AsRef<Path>) -> Result<BackupReport> {
+        let Self { data_dir, fs, backup_fs, on_damage, min_free, .. } = self;
+        let source = absolute_dir(&*fs, data_dir)?;
+        Backup { from: &fs, to: &backup_fs, on_damage, min_free }.run(&source, target.as_ref())
+    }
+
     /// Opens the broker.
     ///
     /// # Errors
@@ -276,6 +303,7 @@ impl BrokerBuilder {
         let Self {
             data_dir,
             fs,
+            backup_fs,
             clock,
             on_damage,
             min_free,
@@ -289,11 +317,7 @@ impl BrokerBuilder {
             guard,
             is_node,
         } = self;
-        let dir = data_dir.filter(|dir| !dir.as_os_str().is_empty()).ok_or_else(|| Error::InvalidConfig {
-            setting: "log.dirs",
-            value: "nothing".into(),
-            limit: "a data directory must be given; Broker::in_memory needs none".into(),
-        })?;
+        let dir = absolute_dir(&*fs, data_dir)?;
         if offsets_retention < 16 * housekeeping_interval {
             return Err(Error::InvalidConfig {
                 setting: "offsets.retention.minutes",
@@ -308,7 +332,7 @@ impl BrokerBuilder {
                 limit: "at least 1 is allowed".into(),
             });
         }
-        check_directory(&*fs, &dir)?;
+        data_dir::check_not_foreign(&*fs, &dir)?;
         // What is written alone in a member's directory, the others do not have.
         if !is_node && is_members(&*fs, &dir)? {
             return Err(Error::MemberDirectory { path: dir });
@@ -317,9 +341,9 @@ impl BrokerBuilder {
         make(&dir)?;
         crate::storage::mmap::watch_forks();
         let lock = lock(&*fs, &dir)?;
-        make(&dir.join("topics"))?;
-        sync_names(&*fs, &dir)?;
-        let meta = Meta::open(Arc::clone(&fs), dir.clone())?;
+        let meta = data_dir::check(&fs, &dir)?;
+        make(&dir.join(TOPICS))?;
+        data_dir::sync_names(&*fs, &dir)?;
         let housekeeper = Housekeeper::new(
             Arc::clone(&fs),
             &dir,
@@ -374,6 +398,7 @@ impl BrokerBuilder {
             closing: Arc::default(),
             ports: Arc::default(),
             attachment: Arc::default(),
+            backup_fs,
         };
         #[cfg(feature = "network")]
         broker.start_transaction_coordinator(is_node);
@@ -381,39 +406,14 @@ impl BrokerBuilder {
     }
 }
 
-/// Makes the names of `dir`, of what is in it and of all above it durable. All above, since an earlier open may have
-/// made any of them and failed before it came to this.
-fn sync_names(fs: &dyn Fs, dir: &Path) -> Result<()> {
-    let sync = |path: &Path| fs.sync_dir(path).map_err(|e| Error::io("sync", path, e));
-    sync(dir)?;
-    for (distance, above) in dir.ancestors().skip(1).enumerate() {
-        let above = if above.as_os_str().is_empty() { Path::new(".") } else { above };
-        match sync(above) {
-            // One that we may not open was not made by us, and its parent holds its name.
-            Err(Error::Io { source, .. }) if distance > 0 && source.kind() == io::ErrorKind::PermissionDenied => {}
-            synced => synced?,
-        }
-    }
-    Ok(())
-}
-
-/// Refuses a directory that is somebody else's, before anything in it is touched.
-fn check_directory(fs: &dyn Fs, dir: &Path) -> Result<()> {
-    let names = match fs.list(dir) {
-        Ok(names) => names,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) if error.kind() == io::ErrorKind::NotADirectory => {
-            return Err(Error::NotADataDirectory { path: dir.into(), reason: "it is a file".into() });
-        }
-        Err(error) => return Err(Error::io("list", dir, error)),
-    };
-    let is_ours = |name: &String| name == LOCK || name == META || name == "topics";
-    match names.iter().find(|name| !is_ours(name)) {
-        Some(stranger) if !names.iter().any(is_ours) => {
-            Err(Error::NotADataDirectory { path: dir.into(), reason: format!("it holds {stranger:?}") })
-        }
-        _ => Ok(()),
-    }
+/// Returns the data directory as a path that stays valid when the process changes its working directory.
+fn absolute_dir(fs: &dyn Fs, dir: Option<PathBuf>) -> Result<PathBuf> {
+    let dir = dir.filter(|dir| !dir.as_os_str().is_empty()).ok_or_else(|| Error::InvalidConfig {
+        setting: "log.dirs",
+        value: "nothing".into(),
+        limit: "a data directory must be given; Broker::in_memory needs none".into(),
+    })?;
+    if dir.is_absolute() { Ok(dir) } else { fs.resolve(&dir).map_err(|e| Error::io("resolve", &dir, e)) }
 }
 
 /// Takes the directory's lock, which dies with the process.

@@ -8,7 +8,7 @@ use std::fs::OpenOptions;
 use std::hash::BuildHasher;
 use std::io;
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -92,6 +92,22 @@ impl Fs for Disk {
     fn allocated(&self, path: &Path) -> io::Result<u64> {
         // Blocks of 512 bytes, whatever the file system's own are.
         Ok(std::os::unix::fs::MetadataExt::blocks(&std::fs::metadata(path)?) * 512)
+    }
+
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        let mut resolved = PathBuf::new();
+        for component in std::path::absolute(path)?.components() {
+            match component {
+                Component::ParentDir => _ = resolved.pop(),
+                Component::Normal(name) => {
+                    resolved.push(name);
+                    // If it does not exist or cannot be read, whoever uses the path gets that error.
+                    resolved = std::fs::canonicalize(&resolved).unwrap_or(resolved);
+                }
+                root => resolved.push(root),
+            }
+        }
+        Ok(resolved)
     }
 
     fn boot_id(&self) -> io::Result<u128> {

@@ -21,7 +21,7 @@ mod conformance;
 use std::fmt;
 use std::io;
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -62,6 +62,11 @@ pub trait Fs: Send + Sync + fmt::Debug + 'static {
     fn boot_id(&self) -> io::Result<u128>;
     /// A number nobody can guess; from the seed in the simulator.
     fn random(&self) -> u64;
+    /// Returns an absolute path for `path`, without symbolic links and `..`. Its last components need not exist. The
+    /// default returns `path` unchanged, for file systems that have neither links nor a working directory.
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        Ok(path.into())
+    }
     /// The whole content of a small file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let file = self.open_read(path)?;

@@ -23,7 +23,9 @@ use crate::sync::plain::Mutex;
 use crate::types::{TopicId, check_name};
 
 /// The file (F-19), in the broker's directory.
-const PRODUCERS: &str = "producers";
+pub(crate) const PRODUCERS: &str = "producers";
+/// The prefix of an empty file whose name ends in the `next` of a durable `producers`. It exposes a lost or outdated one.
+pub(crate) const NEXT_ID_MARKER: &str = "next-producer-id-";
 const PRODUCERS_NEW: &str = "producers.new";
 const FIRST_LINE: &str = "headwater producers "; // F-19: followed by the version
 const VERSION: u32 = 1; // F-18
@@ -140,7 +142,19 @@ impl ProducerIds {
     }
 
     fn write(&self, table: &Table) -> Result<()> {
-        replace_file(&*self.fs, &self.dir, PRODUCERS_NEW, &self.dir.join(PRODUCERS), print(table).as_bytes())
+        replace_file(&*self.fs, &self.dir, PRODUCERS_NEW, &self.dir.join(PRODUCERS), print(table).as_bytes())?;
+        // A marker that lags behind only detects less.
+        let _ = self.mark_next_id(table.next);
+        Ok(())
+    }
+
+    fn mark_next_id(&self, next: i64) -> io::Result<()> {
+        let marker = format!("{NEXT_ID_MARKER}{next}");
+        match self.fs.list(&self.dir)?.iter().find(|name| name.starts_with(NEXT_ID_MARKER)) {
+            Some(old) if *old == marker => Ok(()),
+            Some(old) => self.fs.rename(&self.dir.join(old), &self.dir.join(marker)),
+            None => self.fs.create(&self.dir.join(marker)).map(drop),
+        }
     }
 
     /// A topic is gone, and its names with it. Where this fails they stay, and harm nothing.
@@ -179,13 +193,18 @@ impl ProducerIds {
     }
 
     fn read(&self) -> Result<Table> {
-        let path = self.dir.join(PRODUCERS);
-        match self.fs.read(&path) {
-            Ok(bytes) => parse(&path, &bytes),
-            // At random: should the file ever be lost, what partitions know of its ids is not taken for a new name's.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Table::new(self.fs.random())),
-            Err(error) => Err(Error::io("read", &path, error)),
-        }
+        // At random: should the file ever be lost, what partitions know of its ids is not taken for a new name's.
+        Ok(read_file(&*self.fs, &self.dir)?.unwrap_or_else(|| Table::new(self.fs.random())))
+    }
+}
+
+/// Reads the `producers` file of a data directory, or returns `None` if there is none.
+pub(crate) fn read_file(fs: &dyn Fs, dir: &Path) -> Result<Option<Table>> {
+    let path = dir.join(PRODUCERS);
+    match fs.read(&path) {
+        Ok(bytes) => parse(&path, &bytes).map(Some),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(Error::io("read", &path, error)),
     }
 }
 

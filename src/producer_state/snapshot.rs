@@ -260,6 +260,11 @@ pub(crate) fn replace_file(fs: &dyn Fs, dir: &Path, new: &str, path: &Path, byte
     write().map_err(|e| Error::io("write", path, e))
 }
 
+/// Returns a snapshot without producers: the log is then read for them from `offset` on.
+pub(crate) fn empty(offset: Offset, owner: Owner) -> Vec<u8> {
+    encode(&ProducerStates::default(), offset, owner)
+}
+
 fn encode(states: &ProducerStates, offset: Offset, owner: Owner) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER_LEN + states.entries.len() * (ENTRY_LEN + BATCHES_KEPT * BATCH_LEN));
     let transactions = (states.transactions != OpenTransactions::default()).then_some(&states.transactions);

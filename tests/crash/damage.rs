@@ -215,7 +215,6 @@ fn look(
             let is_said = match error {
                 Error::Damaged(_) => on_damage == OnDamage::Refuse && kind != Kind::Index,
                 Error::NotADataDirectory { .. } => kind == Kind::Meta,
-                Error::UnknownTopic { .. } => kind == Kind::Meta && change == Change::Remove,
                 // A number that a change has made of another one.
                 Error::UnsupportedVersion { .. } => kind != Kind::Index,
                 _ => false,

@@ -4,6 +4,7 @@
 mod support;
 
 mod assignment;
+mod backup;
 mod broker;
 mod closing;
 mod codec;
@@ -23,6 +24,7 @@ mod memory_model;
 mod memory_queue;
 mod memory_support;
 mod memory_task;
+mod missing_files;
 mod observe;
 mod permission;
 mod producer;

@@ -15,6 +15,8 @@ mod support;
 mod access;
 #[cfg(all(feature = "cli", unix))]
 mod all_or_nothing;
+#[cfg(all(feature = "cli", unix))]
+mod backup;
 mod client;
 #[cfg(feature = "cli")]
 mod cli;

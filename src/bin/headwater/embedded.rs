@@ -1,16 +1,17 @@
 //! The topics of a directory, with a broker that lives as long as the command does.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::time::Duration;
 
 use headwater::client::Positions;
+use headwater::memory;
 use headwater::{
-    Acks, Acl, Broker, Consumer, Error, GroupListing, GroupMember, IsolationLevel, Offset, PartitionId, Producer,
-    Quota, QuotaEntity, Record, RecordMetadata, Start, TopicConfig, TopicName, TopicPartition, User,
+    Acks, Acl, Alert, Broker, BrokerBuilder, Consumer, Error, GroupListing, GroupMember, IsolationLevel, Offset,
+    PartitionId, Producer, Quota, QuotaEntity, Record, RecordMetadata, Start, TopicConfig, TopicName, TopicPartition,
+    User,
 };
 
-use crate::exit::Failure;
+use crate::exit::{Failure, harmless, note};
 use crate::store::{Reader, See, Settings, Store};
 
 /// How long closing may take; what was acked is safe without it.
@@ -19,15 +20,34 @@ const CLOSE: Duration = Duration::from_secs(30);
 /// A broker in this process.
 pub(crate) struct Embedded {
     broker: Broker,
+    _warnings: Warnings,
     /// What was used last, to be used again.
     producer: Option<(TopicName, Acks, Producer)>,
     isolation_level: IsolationLevel,
 }
 
+/// Prints the broker's alerts on the standard error when it is dropped, so also when the command fails. They say what
+/// recovery has cut and what was skipped.
+struct Warnings(memory::Consumer<Alert>);
+
+impl Drop for Warnings {
+    fn drop(&mut self) {
+        loop {
+            match self.0.try_recv() {
+                Ok(Some(alert)) => note(format_args!("alert {}", harmless(&alert.to_string()))),
+                Err(memory::RecvError::Lagged(lag)) => note(format_args!("alert {} more not shown", lag.missed)),
+                Ok(None) | Err(_) => return,
+            }
+        }
+    }
+}
+
 impl Embedded {
     /// Opens a directory, or makes it.
-    pub(crate) fn open(dir: &Path) -> Result<Self, Failure> {
-        Ok(Self { broker: Broker::open(dir)?, producer: None, isolation_level: IsolationLevel::default() })
+    pub(crate) fn open(builder: BrokerBuilder) -> Result<Self, Failure> {
+        let broker = builder.open()?;
+        let warnings = Warnings(broker.alerts()?);
+        Ok(Self { broker, _warnings: warnings, producer: None, isolation_level: IsolationLevel::default() })
     }
 
     fn open_topic(&self, topic: &TopicName) -> Result<headwater::Topic, Failure> {

@@ -154,8 +154,8 @@ impl From<Error> for Failure {
                 )
             }
             Error::Damaged(damage) => format!(
-                "{} is damaged at byte {} ({}): offsets {} to {} of {} cannot be read; restore the file; `headwater dump` \
-                 shows what lies behind",
+                "{} is damaged at byte {} ({}): offsets {} to {} of {} cannot be read; restore the file, or go on \
+                 without them with `--on-damage skip`; `headwater dump` shows what lies behind",
                 damage.path.display(),
                 damage.position,
                 damage.reason,

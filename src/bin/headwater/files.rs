@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use headwater::inspect::{Directory, PartitionReport, Seen};
-use headwater::{Damage, Offset, PartitionId, TopicPartition};
+use headwater::{Damage, Error, Offset, PartitionId, TopicPartition};
 use serde::Serialize;
 
 use crate::exit::{Exit, Failure, note};
@@ -19,7 +19,7 @@ pub(crate) struct Files {
     /// The data directory; a broker may have it meanwhile, and nothing is written to it
     #[arg(default_value = "data")]
     dir: PathBuf,
-    /// Only this topic; the broker's own are left out unless they are named
+    /// Only this topic; otherwise the broker's own are not dumped, and `verify` lists them only if they are damaged
     #[arg(long)]
     topic: Option<String>,
     /// Only this partition
@@ -37,10 +37,10 @@ pub(crate) struct Dump {
 }
 
 impl Files {
-    fn partitions(&self, directory: &Directory) -> Result<Vec<TopicPartition>, Failure> {
+    fn partitions(&self, directory: &Directory, with_internal: bool) -> Result<Vec<TopicPartition>, Failure> {
         let is_wanted = |place: &TopicPartition| {
             let name = place.topic.as_str();
-            self.topic.as_ref().map_or(!place.topic.is_internal(), |topic| topic == name)
+            self.topic.as_ref().map_or(with_internal || !place.topic.is_internal(), |topic| topic == name)
                 && self.partition.is_none_or(|partition| partition == place.partition)
         };
         let mut partitions = directory.partitions();
@@ -55,7 +55,7 @@ impl Files {
 
 /// Bytes that are not what was written.
 #[derive(Serialize)]
-struct Damaged {
+pub(crate) struct Damaged {
     topic: String,
     partition: PartitionId,
     damage: Range,
@@ -85,7 +85,7 @@ impl From<&Damage> for Damaged {
 }
 
 impl Damaged {
-    fn words(&self) -> String {
+    pub(crate) fn words(&self) -> String {
         let Self { topic, partition, damage: Range { from, to }, file, position, reason } = self;
         format!(
             "{topic}-{partition}: offsets {from} to {to} (exclusive) cannot be read: {file}, byte {position}: {reason}"
@@ -94,9 +94,9 @@ impl Damaged {
 }
 
 pub(crate) fn dump(options: &Dump, output: &mut Output) -> Result<(), Failure> {
-    let directory = Directory::open(&options.files.dir)?;
+    let directory = Directory::salvage(&options.files.dir)?;
     let mut damaged = 0;
-    for place in options.files.partitions(&directory)? {
+    for place in options.files.partitions(&directory, false)? {
         let mut printer = Printer::new(options.format);
         let mut written = Ok(());
         let report = directory.read(&place, |seen| {
@@ -105,12 +105,18 @@ pub(crate) fn dump(options: &Dump, output: &mut Output) -> Result<(), Failure> {
                 Seen::Damage(damage) => tell(&Damaged::from(damage), options.format, output),
             };
             if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        })?;
+        });
         written?;
-        damaged += report.damaged;
+        damaged += unless_deleted(report)?.map_or(0, |report| report.damaged);
     }
     output.flush()?;
+    directory.check()?;
     conclude(damaged)
+}
+
+/// Leaves out a topic that a running broker has deleted while it was read.
+fn unless_deleted(report: Result<PartitionReport, Error>) -> Result<Option<PartitionReport>, Error> {
+    if matches!(report, Err(Error::TopicDeleted { .. })) { Ok(None) } else { report.map(Some) }
 }
 
 fn tell(damaged: &Damaged, format: Format, output: &mut Output) -> Result<(), Failure> {
@@ -176,15 +182,23 @@ impl Row for Verified {
 pub(crate) fn verify(options: &Files, output: &mut Output) -> Result<(), Failure> {
     let directory = Directory::open(&options.dir)?;
     let mut verified = Vec::new();
-    for place in options.partitions(&directory)? {
+    for place in options.partitions(&directory, true)? {
         let mut damage = Vec::new();
         let report = directory.read(&place, |seen| {
             if let Seen::Damage(found) = &seen {
                 damage.push(Damaged::from(found));
             }
             ControlFlow::Continue(())
-        })?;
-        verified.push(Verified::new(&report, damage));
+        });
+        let is_shown = !place.topic.is_internal() || options.topic.is_some() || !damage.is_empty();
+        if let Some(report) = unless_deleted(report)?.filter(|_| is_shown) {
+            if let Some(offsets) = report.behind_torn.as_ref().filter(|_| !output.is_json()) {
+                note(format_args!(
+                    "{place}: valid batches of offsets {offsets:?} follow the torn tail; a broker quarantines them"
+                ));
+            }
+            verified.push(Verified::new(&report, damage));
+        }
     }
     output.table(&verified)?;
     output.flush()?;
@@ -192,6 +206,8 @@ pub(crate) fn verify(options: &Files, output: &mut Output) -> Result<(), Failure
     if !output.is_json() {
         damage().for_each(|damaged| note(damaged.words()));
     }
+    directory.check()?;
+    directory.check_node()?;
     conclude(damage().count() as u64)
 }
 
@@ -201,7 +217,7 @@ fn conclude(damaged: u64) -> Result<(), Failure> {
         places => Err(Failure::new(
             Exit::Damaged,
             "damaged",
-            format!("damage in {places} place(s); restore the files from a copy, or have a broker pass over it"),
+            format!("damage in {places} place(s); restore the files from a backup, or go on with `--on-damage skip`"),
         )),
     }
 }

@@ -12,6 +12,7 @@ mod connection;
 mod fields;
 mod line;
 mod format;
+mod storage;
 mod store;
 mod embedded;
 mod remote;
@@ -31,6 +32,7 @@ mod serve;
 mod import;
 mod export;
 mod files;
+mod backup;
 mod perf;
 mod manual;
 
@@ -87,6 +89,8 @@ enum Command {
     Dump(files::Dump),
     /// Checks every byte of a directory's files, without a broker
     Verify(files::Files),
+    /// Writes a consistent copy of a data directory, also while a broker has it
+    Backup(backup::Backup),
     /// Measures how fast this machine, or a broker, is
     Perf(perf::Perf),
     /// Writes completions for a shell
@@ -128,6 +132,7 @@ fn run(command: &Command, output: &mut Output) -> Result<(), Failure> {
         Command::Export(options) => export::export(options, output),
         Command::Dump(options) => files::dump(options, output),
         Command::Verify(options) => files::verify(options, output),
+        Command::Backup(options) => backup::backup(options, output),
         Command::Perf(options) => perf::perf(options, output),
         Command::Completions(options) => manual::completions(options, Cli::command(), output),
         Command::Man(options) => manual::manual(options, Cli::command(), output),

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use headwater::{Broker, Principal, TopicConfig};
+use headwater::{Principal, TopicConfig};
 use serde::Serialize;
 
 use crate::acls::principal;
@@ -17,6 +17,7 @@ use crate::listeners::Listeners;
 use crate::node::Node;
 use crate::output::Output;
 use crate::stop::Stop;
+use crate::storage::Storage;
 
 /// How often certificates are read anew.
 const RENEWAL: Duration = Duration::from_secs(60);
@@ -69,6 +70,8 @@ pub(crate) struct Serve {
     #[arg(long, value_name = "BYTES", value_parser = request_memory, default_value = "512M")]
     request_memory: u64,
     #[command(flatten)]
+    storage: Storage,
+    #[command(flatten)]
     alerts: Alerts,
     #[command(flatten)]
     listeners: Listeners,
@@ -105,7 +108,7 @@ pub(crate) fn serve(options: &Serve, output: &mut Output) -> Result<(), Failure>
     // First of all: who is told to stop while it opens does stop.
     let mut stop = Stop::listen()?;
 
-    let mut builder = Broker::builder().data_dir(&options.dir);
+    let mut builder = options.storage.builder(&options.dir);
     if !options.no_create_topics {
         let mut config = TopicConfig::default();
         config.partitions = options.create_topics;

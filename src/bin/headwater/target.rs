@@ -1,6 +1,7 @@
 //! Where a command finds its topics: `--dir` or `--broker`.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
@@ -9,10 +10,13 @@ use crate::embedded::Embedded;
 use crate::exit::{Exit, Failure};
 use crate::output::EVERYWHERE;
 use crate::remote::Remote;
+use crate::storage::Storage;
 use crate::store::Store;
 
 /// What is taken where neither is given.
-const DIR: &str = "data";
+pub(crate) const DIR: &str = "data";
+/// A housekeeping interval that no command outlasts.
+const NEVER: Duration = Duration::from_secs(365 * 86_400);
 
 #[derive(Args)]
 pub(crate) struct Target {
@@ -25,6 +29,8 @@ pub(crate) struct Target {
     broker: Option<String>,
     #[command(flatten)]
     secured: Secured,
+    #[command(flatten)]
+    pub(crate) storage: Storage,
 }
 
 /// What is to be done, and where.
@@ -46,6 +52,10 @@ pub(crate) enum Missing {
 impl Target {
     pub(crate) fn open(&self, missing: Missing) -> Result<Box<dyn Store>, Failure> {
         if let Some(address) = &self.broker {
+            if self.storage.is_given() {
+                let words = "--on-damage and --min-free-bytes apply to a directory; pass them to `headwater serve`";
+                return Err(Failure::usage(words));
+            }
             return Ok(Box::new(Remote(self.secured.connect(address)?)));
         }
         if self.secured.is_given() {
@@ -59,7 +69,12 @@ impl Target {
             );
             return Err(Failure::new(Exit::NotFound, "not_a_data_directory", words));
         }
-        Ok(Box::new(Embedded::open(&dir)?))
+        let mut builder = self.storage.builder(&dir);
+        if missing == Missing::Refused {
+            // A command that reads must not apply retention or expire offsets on the side.
+            builder = builder.housekeeping_interval(NEVER).offsets_retention(16 * NEVER);
+        }
+        Ok(Box::new(Embedded::open(builder)?))
     }
 
     /// The broker, if somebody could listen in on the way there.

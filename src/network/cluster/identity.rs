@@ -6,8 +6,10 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::path::Path;
 
 use crate::error::{Error, Result};
+use crate::fs::Fs;
 use crate::network::cluster::request::Charter;
 use crate::network::raft::{NodeId, ShardId};
 use crate::producer_state::snapshot::replace_file;
@@ -44,8 +46,13 @@ impl Identity {
     /// # Errors
     /// [`Error::NotADataDirectory`] if the file makes no sense, [`Error::UnsupportedVersion`], [`Error::Io`].
     pub(crate) fn read(home: &Home) -> Result<Option<Self>> {
-        let path = home.dir.join(CLUSTER).join(IDENTITY);
-        let bytes = match home.fs.read(&path) {
+        Self::read_in(&*home.fs, &home.dir)
+    }
+
+    /// Reads it from a data directory that need not be open.
+    pub(crate) fn read_in(fs: &dyn Fs, dir: &Path) -> Result<Option<Self>> {
+        let path = dir.join(CLUSTER).join(IDENTITY);
+        let bytes = match fs.read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             bytes => bytes.map_err(|error| Error::io("read", &path, error))?,
         };

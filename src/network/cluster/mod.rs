@@ -19,6 +19,7 @@ pub(crate) mod request;
 pub(crate) mod routes;
 pub(crate) mod proposals;
 pub(crate) mod identity;
+mod node_files;
 pub(crate) mod link;
 pub(crate) mod producers;
 pub(crate) mod seats;

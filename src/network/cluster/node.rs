@@ -17,6 +17,7 @@ use crate::error::{Error, Result};
 use crate::group::Groups;
 use crate::network::cluster::identity::Identity;
 use crate::network::cluster::link::Links;
+use crate::network::cluster::node_files::check_checkpoint;
 use crate::network::cluster::proposals::{Locality, Proposals};
 use crate::network::cluster::recovery::{recover, stand_alone};
 use crate::network::cluster::request::{Greeting, Request, decode};
@@ -166,6 +167,9 @@ impl Node {
         blocking(|| {
             // Who has started before has voted, perhaps: a log that is missing then is missed.
             let wal = Arc::new(Wal::open(home, identity.incarnation == 0, self.settings.log_segment_bytes)?);
+            for shard in 0..identity.shards {
+                check_checkpoint(&*home.fs, &home.dir, shard, wal.extent(shard).purged)?;
+            }
             if identity.is_alone {
                 stand_alone(home, &wal, &identity, &self.settings)?;
                 identity.remote.clear();

@@ -8,11 +8,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
+use crate::fs::Fs;
 use crate::network::raft::command::{Decided, RawPlace, Settings};
 use crate::network::raft::placement::Placement;
 use crate::network::raft::{LogId, Membership, NodeId, ShardId};
@@ -140,8 +141,13 @@ impl Checkpoint {
     /// # Errors
     /// [`Error::NotADataDirectory`] if it is damaged, [`Error::UnsupportedVersion`], [`Error::Io`].
     pub(crate) fn read(home: &Home, shard: ShardId) -> Result<Self> {
-        let path = path(home, shard);
-        let bytes = match home.fs.read(&path) {
+        Self::read_in(&*home.fs, &home.dir, shard)
+    }
+
+    /// Reads it from a data directory that need not be open.
+    pub(crate) fn read_in(fs: &dyn Fs, dir: &Path, shard: ShardId) -> Result<Self> {
+        let path = path(dir, shard);
+        let bytes = match fs.read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
             bytes => bytes.map_err(|error| Error::io("read", &path, error))?,
         };
@@ -180,13 +186,13 @@ impl Checkpoint {
         bytes.extend_from_slice(MAGIC);
         bytes.extend_from_slice(&crc32fast::hash(&body).to_le_bytes());
         bytes.extend_from_slice(&body);
-        let path = path(home, shard);
+        let path = path(&home.dir, shard);
         replace_file(&*home.fs, &home.dir.join("cluster"), &format!("shard-{shard}.new"), &path, &bytes)
     }
 }
 
-fn path(home: &Home, shard: ShardId) -> PathBuf {
-    home.dir.join("cluster").join(format!("shard-{shard}"))
+fn path(dir: &Path, shard: ShardId) -> PathBuf {
+    dir.join("cluster").join(format!("shard-{shard}"))
 }
 
 #[cfg(test)]

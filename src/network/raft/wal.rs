@@ -32,7 +32,7 @@ use crate::topic::Home;
 use crate::types::{Offset, Timestamp, TopicId, TopicName, TopicPartition};
 
 /// How the log calls itself in errors.
-const NAME: &str = "__cluster";
+pub(crate) const NAME: &str = "__cluster";
 /// Notes are put together into batches of about this size.
 const BATCH_BYTES: usize = 1 << 20;
 /// Entries of a shard that are kept in memory for those who are a little behind, in bytes. This node is one of them after
@@ -41,7 +41,7 @@ const RECENT_BYTES: usize = 8 << 20;
 
 /// What happens to a shard's log.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-enum Note {
+pub(crate) enum Note {
     Entry(Entry),
     Vote(Vote),
     /// The entries from this index on do not count any more.

@@ -103,7 +103,7 @@ impl Load {
         let own = (!self.target.is_given()).then(|| Own(format!("{TOPIC}-{}", std::process::id()).into()));
         let mut stop = Stop::listen()?;
         let mut store: Box<dyn Store> = match &own {
-            Some(Own(dir)) => Box::new(Embedded::open(dir)?),
+            Some(Own(dir)) => Box::new(Embedded::open(self.target.storage.builder(dir))?),
             None => self.target.open(Missing::Made)?,
         };
         store.create(&topic, Some(self.partitions), &[])?;

@@ -1,0 +1,341 @@
+//! Backups of a broker that is at work. On the simulated machine the work happens between the backup's own writes.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use headwater::fs::simulated::{Fault, FaultKind, OpKind};
+use headwater::fs::{Fs, Simulated};
+use headwater::inspect::{Directory, Seen};
+use headwater::{Broker, CleanupPolicy, Error, OnDamage, Principal, Record, Retention, Topic};
+
+use crate::support::{SMALL, builder_on, close, directory, drain, machine, numbered, open_dir, open_on, partition_of};
+use crate::support::{quick, reader, records, segments, small_topic, until, values};
+
+const COPY: &str = "/backups/copy";
+
+fn open_copy(fs: &Simulated) -> headwater::Result<Broker> {
+    builder_on(fs).data_dir(COPY).open()
+}
+
+/// A value that says its offset, and of which a small segment holds seven.
+fn value(offset: u64) -> String {
+    format!("{offset:<9000}")
+}
+
+fn append(topic: &Topic, key: &str) -> u64 {
+    let offset = topic.offsets(0).expect("the topic exists").end;
+    topic.producer().expect("built").send(Record::new(&value(offset)).key(key)).expect("sent");
+    offset + 1
+}
+
+fn commit(broker: &Broker, topic: &str, offset: u64) {
+    broker.group("g").set_offsets(&[(partition_of(topic, 0), offset)], "").expect("committed");
+}
+
+fn committed(broker: &Broker, topic: &str) -> u64 {
+    let offsets = broker.group("g").offsets().expect("readable");
+    offsets.iter().find(|commit| commit.partition.topic.as_str() == topic).expect("a commit").offset
+}
+
+/// Backs up, and calls `work` before the backup's write number `at`. Returns `None` if there were fewer writes.
+fn backup_with(fs: &Simulated, broker: &Broker, at: u64, work: impl Fn() + Send + Sync + 'static) -> Option<Broker> {
+    let count = Arc::new(AtomicU64::new(0));
+    let writes = Arc::clone(&count);
+    fs.on_operation(move |_, operation| {
+        if operation.path.starts_with(COPY) && writes.fetch_add(1, Ordering::SeqCst) == at {
+            work();
+        }
+    });
+    broker.backup(COPY).unwrap_or_else(|error| panic!("work at write {at}: {error}"));
+    fs.on_operation(|_, _| {});
+    // Only what was synced survives this power cut.
+    (count.load(Ordering::SeqCst) > at).then(|| open_copy(&fs.crash(0)).expect("the copy opens"))
+}
+
+/// Runs `case` with work at every other write of the backup.
+fn at_many_moments(case: impl Fn(u64) -> Option<()>) {
+    let runs = (0..).step_by(2).map_while(case).count();
+    assert!(runs > 10, "only {runs} moments");
+}
+
+#[test]
+fn backup_has_all_that_was_acked_and_its_commits_lie_within_its_logs() {
+    at_many_moments(|at| {
+        let fs = machine();
+        let broker = open_on(&fs);
+        // One is copied before the offsets in the order of names, and one after them.
+        let topic = |name| broker.topic(name).segment_bytes(SMALL).retention(Retention::forever().until_consumed());
+        let topics = ["Jobs", "jobs"].map(|name| topic(name).create().expect("created"));
+        for topic in &topics {
+            (0..9).for_each(|_| _ = append(topic, "k"));
+            commit(&broker, topic.name().as_str(), 2);
+        }
+        let source = broker.clone();
+        let copy = backup_with(&fs, &broker, at, move || {
+            for topic in &topics {
+                let end = (0..14).map(|_| append(topic, "k")).last().expect("some");
+                commit(&source, topic.name().as_str(), end - 1);
+            }
+            assert!(source.housekeep().expect("done").segments_deleted > 0);
+        })?;
+        for name in ["Jobs", "jobs"] {
+            let topic = copy.topic(name).open().expect("it opens");
+            let (offsets, committed) = (topic.offsets(0).expect("known"), committed(&copy, name));
+            assert!(offsets.end >= 9 && offsets.contains(&committed), "at {at}: {committed} is not in {offsets:?}");
+            assert!(values(&topic) == offsets.clone().map(value).collect::<Vec<_>>(), "at {at}: other records");
+            assert_eq!(append(&topic, "k"), offsets.end + 1, "at {at}: the restored log takes records");
+        }
+        Some(())
+    });
+}
+
+#[test]
+fn backup_during_compaction_keeps_every_key_and_resurrects_none() {
+    at_many_moments(|at| {
+        let fs = machine();
+        let broker = open_on(&fs);
+        let topic =
+            broker.topic("t").segment_bytes(SMALL).cleanup_policy(CleanupPolicy::Compact).create().expect("new");
+        topic
+            .alter(|config| (config.delete_retention, config.min_dirty_percent) = (Duration::ZERO, 0))
+            .expect("altered");
+        append(&topic, "deleted");
+        (0..15).for_each(|number| _ = append(&topic, &format!("k{number}")));
+        quick(&topic).send(Record::tombstone("deleted")).expect("sent");
+        let source = broker.clone();
+        let copy = backup_with(&fs, &broker, at, move || {
+            for _ in 0..2 {
+                (3..13).for_each(|number| _ = append(&topic, &format!("k{number}")));
+                source.housekeep().expect("done");
+            }
+            assert!(records(&topic).len() < 30, "nothing was compacted");
+        })?;
+        let mut table = BTreeMap::new();
+        let mut consumer = reader(&copy.topic("t").open().expect("it opens"));
+        while let Some(batch) = consumer.poll(Duration::ZERO).expect("no damage") {
+            for record in batch.iter() {
+                table.insert(record.key().expect("a key").to_vec(), record.is_tombstone());
+            }
+        }
+        table.retain(|_, is_deleted| !*is_deleted);
+        assert!(table.len() == 15 && !table.contains_key(&b"deleted"[..]), "at {at}: {} keys", table.len());
+        Some(())
+    });
+}
+
+#[test]
+fn backup_follows_new_and_deleted_topics_queue_acks_and_named_producers() {
+    let take = |broker: &Broker| {
+        let queue = broker.queue("q").topic("jobs").build().expect("a queue");
+        let job = queue.take(Duration::ZERO).expect("no error")?;
+        let offset = job.record().offset();
+        job.ack().expect("acked");
+        Some(offset)
+    };
+    let load = |broker: &Broker| {
+        let mut producer = small_topic(broker, "jobs").producer_builder().build_idempotent("loader").expect("built");
+        (1..3).for_each(|number| _ = producer.send(number, Record::new("job")).expect("sent"));
+    };
+    at_many_moments(|at| {
+        let fs = machine();
+        let broker = open_on(&fs);
+        quick(&small_topic(&broker, "doomed")).send(Record::new("v0")).expect("sent");
+        quick(&small_topic(&broker, "jobs")).send(Record::new("job")).expect("sent");
+        assert_eq!(take(&broker), Some(0));
+        let source = broker.clone();
+        let copy = backup_with(&fs, &broker, at, move || {
+            source.delete_topic("doomed").expect("deleted");
+            quick(&small_topic(&source, "new")).send(Record::new("v0")).expect("sent");
+            load(&source);
+            assert_eq!(take(&source), Some(1));
+        })?;
+        for name in copy.topics().iter().filter(|name| ["doomed", "new"].contains(&name.as_str())) {
+            assert_eq!(values(&small_topic(&copy, name.as_str())), ["v0"], "at {at}: {name}");
+        }
+        let end = small_topic(&copy, "jobs").offsets(0).expect("known").end;
+        load(&copy);
+        assert_eq!(values(&small_topic(&copy, "jobs")).len(), 3, "at {at}: each number is stored once");
+        let next = take(&copy).expect("a job");
+        assert!(next == 1 || next == 2 && end == 3, "at {at}: job {next} is next, the log ended at {end}");
+        Some(())
+    });
+}
+
+fn broker_with_records(fs: &Simulated) -> (Broker, Topic) {
+    let broker = open_on(fs);
+    let topic = small_topic(&broker, "t");
+    numbered(0..3).iter().for_each(|value| _ = quick(&topic).send(Record::new(value)).expect("sent"));
+    (broker, topic)
+}
+
+#[test]
+fn interrupted_backup_is_refused_or_whole() {
+    let fs = machine();
+    let (broker, _) = broker_with_records(&fs);
+    let images = Arc::new(Mutex::new(Vec::new()));
+    let theirs = Arc::clone(&images);
+    fs.on_operation(move |fs, _| theirs.lock().expect("no panic").extend((0..4).map(|seed| fs.crash(seed))));
+    broker.backup(COPY).expect("backed up");
+    let mut refused = 0;
+    for image in images
+        .lock()
+        .expect("no panic")
+        .iter()
+        .filter(|image| image.list(COPY.as_ref()).is_ok_and(|names| !names.is_empty()))
+    {
+        match open_copy(image) {
+            Ok(copy) => assert_eq!(values(&copy.topic("t").open().expect("it is there")), numbered(0..3)),
+            Err(error) => {
+                assert!(error.to_string().contains("a backup that was not finished"), "{error}");
+                refused += 1;
+            }
+        }
+    }
+    assert!(refused > 20, "{refused}");
+}
+
+#[test]
+fn failed_backup_leaves_an_empty_target_and_can_be_repeated() {
+    for at in 0.. {
+        let fs = machine();
+        let (broker, _) = broker_with_records(&fs);
+        fs.fail(Fault::once(FaultKind::Enospc).only(OpKind::WriteAt).after(fs.operations_of(OpKind::WriteAt) + at));
+        let Err(error) = broker.backup(COPY) else { return assert!(at > 3, "{at} writes") };
+        assert!(error.is_full(), "{error}");
+        assert_eq!(fs.list(COPY.as_ref()).expect("listed"), [""; 0]);
+        broker.backup(COPY).expect("the second attempt");
+    }
+}
+
+#[test]
+fn backup_of_a_corrupt_log_fails_unless_damage_is_skipped() {
+    let fs = machine();
+    let (broker, topic) = broker_with_records(&fs);
+    let segment = segments(&fs, &topic).remove(0);
+    close(broker);
+    let flip = |bytes: &mut Vec<u8>| {
+        let at = bytes.windows(2).position(|pair| pair == b"v1").expect("the value");
+        bytes[at] ^= 1;
+    };
+    fs.corrupt(segment, flip).expect("it exists");
+    let refusal = builder_on(&fs).backup(COPY).expect_err("it is corrupt");
+    assert!(matches!(&refusal, Error::Damaged(damage) if (damage.from, damage.to) == (1, 2)), "{refusal}");
+
+    let report = builder_on(&fs).on_damage(OnDamage::Skip).backup(COPY).expect("backed up");
+    assert_eq!(report.skipped.iter().map(|damage| (damage.from, damage.to)).collect::<Vec<_>>(), [(1, 2)]);
+    let copy = builder_on(&fs).data_dir(COPY).on_damage(OnDamage::Skip).open().expect("it opens");
+    let read = drain(&mut reader(&copy.topic("t").open().expect("it opens")));
+    assert_eq!(read.iter().map(|record| record.offset).collect::<Vec<_>>(), [0, 2]);
+}
+
+#[test]
+#[cfg(unix)]
+fn backup_target_must_be_empty_and_outside_the_source() {
+    let dir = directory();
+    let (data, target) = (dir.path().join("data"), dir.path().join("volume"));
+    let broker = open_dir(&data);
+    std::os::unix::fs::symlink(&data, dir.path().join("link")).expect("linked");
+    for inside in ["data", "data/copy", "link/a/b", "other/../data/topics"] {
+        let refusal = broker.backup(dir.path().join(inside)).expect_err(inside);
+        assert!(refusal.to_string().contains("outside the data directory"), "{inside}: {refusal}");
+    }
+    std::fs::create_dir_all(target.join("lost+found")).expect("created");
+    broker.backup(&target).expect("a fresh volume is empty");
+    let refusal = broker.backup(&target).expect_err("it holds a backup");
+    assert!(matches!(&refusal, Error::Io { source, .. } if source.kind() == ErrorKind::DirectoryNotEmpty), "{refusal}");
+    Directory::open(&target).and_then(|copy| copy.check()).expect("the first backup is intact");
+
+    let greedy = Broker::builder().data_dir(&data).min_free_bytes(u64::MAX);
+    quick(&small_topic(&broker, "t")).send(Record::new("v0")).expect("sent");
+    assert!(greedy.backup(dir.path().join("full")).expect_err("no disk is that large").is_full());
+
+    let guarded = Broker::builder().in_memory().deny_by_default().open().expect("it opens");
+    let refusal = guarded.as_principal(Principal::user("plugin")).expect("a handle").backup(dir.path().join("theirs"));
+    assert_eq!(refusal.expect_err("no permission").kind(), "denied");
+}
+
+#[test]
+fn backup_of_a_broker_in_memory_goes_to_the_disk_and_is_as_small_as_its_records() {
+    let (dir, broker) = (directory(), Broker::in_memory().expect("it opens"));
+    quick(&broker.topic("t").create().expect("created")).send(Record::new("v0")).expect("sent");
+    let report = broker.backup(dir.path()).expect("backed up");
+    assert_eq!((report.topics, report.skipped.len()), (1, 0));
+    assert!(
+        length_of(dir.path()) < 16 << 10,
+        "{} bytes for a segment of 64 MiB with one record",
+        length_of(dir.path())
+    );
+    assert_eq!(values(&open_dir(dir.path()).topic("t").open().expect("it opens")), ["v0"]);
+}
+
+fn length_of(path: &Path) -> u64 {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.map(|entry| length_of(&entry.expect("an entry").path())).sum(),
+        Err(_) => std::fs::metadata(path).expect("a file").len(),
+    }
+}
+
+/// Reads every partition as `headwater verify` does.
+fn verify(path: &Path) {
+    let directory = Directory::open(path).expect("a data directory");
+    directory.check().expect("its files belong together");
+    for partition in directory.partitions() {
+        let read = directory.read(&partition, |seen| match seen {
+            Seen::Record(_) => ControlFlow::Continue(()),
+            Seen::Damage(damage) => panic!("{damage}"),
+        });
+        assert!(matches!(read, Ok(_) | Err(Error::TopicDeleted { .. })), "{read:?}");
+    }
+}
+
+#[test]
+fn backup_and_verify_of_a_real_directory_under_concurrent_load() {
+    let dir = directory();
+    let data = dir.path().join("data");
+    let broker = open_dir(&data);
+    let topic = |name| broker.topic(name).segment_bytes(SMALL);
+    let events = topic("events").retention(Retention::bytes(4 * SMALL)).create().expect("created");
+    let table = topic("table").cleanup_policy(CleanupPolicy::Compact).create().expect("created");
+    let (is_done, acked) = (AtomicBool::new(false), AtomicU64::new(0));
+    let repeat = |work: &dyn Fn(u64)| (0..).take_while(|_| !is_done.load(Ordering::SeqCst)).for_each(work);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            repeat(&|round| {
+                append(&table, &format!("k{}", round % 5));
+                commit(&broker, "events", append(&events, "k"));
+                acked.store(round + 1, Ordering::SeqCst);
+            });
+        });
+        scope.spawn(|| {
+            repeat(&|_| {
+                append(&small_topic(&broker, "passing"), "k");
+                broker.housekeep().expect("done");
+                broker.delete_topic("passing").expect("deleted");
+            });
+        });
+        let backups = scope.spawn(|| {
+            for round in 1..=4 {
+                until("the logs roll", || acked.load(Ordering::SeqCst) >= 25 * round);
+                let (before, target) = (acked.load(Ordering::SeqCst), dir.path().join(round.to_string()));
+                broker.backup(&target).expect("backed up");
+                verify(&target);
+                verify(&data);
+                let copy = open_dir(&target);
+                let end = small_topic(&copy, "events").offsets(0).expect("known").end;
+                assert!(
+                    (before..=end).contains(&committed(&copy, "events")),
+                    "{before} were acked, the log ends at {end}"
+                );
+                assert!(records(&small_topic(&copy, "table")).len() >= 5);
+            }
+        });
+        let outcome = backups.join();
+        is_done.store(true, Ordering::SeqCst);
+        outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    });
+}
