@@ -12,11 +12,12 @@ pub struct TopicConfig {
     /// How many partitions. 1 to 10,000; default 1. Can be made more later, never fewer.
     #[doc(alias = "num.partitions")]
     pub partitions: u32,
-    /// Size of a segment file in bytes. 64 KiB to 1 GiB, a multiple of 4 KiB; default 64 MiB.
+    /// Size of a segment file in bytes. 64 KiB to 1 GiB; default 64 MiB. Files are rounded up to a multiple of 4 KiB,
+    /// and a batch that does not fit gets a larger segment of its own.
     #[doc(alias = "segment.bytes")]
     pub segment_bytes: u64,
     /// The largest record batch in bytes, as encoded: a record may be that large less about 100 bytes.
-    /// 1 KiB to a quarter of a segment; default 1 MiB, or that quarter where it is less.
+    /// 1 KiB to 256 MiB less 64 bytes, whatever the size of segments; default 1 MiB.
     #[doc(alias = "max.message.bytes")]
     pub max_message_bytes: u32,
     /// Sync when this many records are not yet on the disk, whatever their acks. Default: never by count.
@@ -271,33 +272,26 @@ pub const MAX_MESSAGE_BYTES_DEFAULT: u32 = 1 << 20;
 pub const COMPACTION_MEMORY_DEFAULT: usize = 128 << 20;
 /// Partitions a topic may have.
 pub const PARTITIONS_MAX: u32 = 10_000;
-/// Segment sizes are whole pages.
-const PAGE: u64 = 4096;
+/// Segment files are whole pages.
+pub(crate) const PAGE: u64 = 4096;
 
 impl TopicConfig {
-    /// The largest batch that fits segments of `segment_bytes`: a quarter, less room for a frame's head (F-12).
+    /// Returns the largest batch of which four fit into a segment of `segment_bytes`.
     pub(crate) fn batch_bytes_limit(segment_bytes: u64) -> u32 {
         u32::try_from(segment_bytes / 4 - 64).expect("a segment is at most 1 GiB")
     }
 
-    /// The smallest segment whose [largest batch](Self::batch_bytes_limit) has `batch_bytes`.
-    pub(crate) fn segment_bytes_for(batch_bytes: usize) -> u64 {
-        ((batch_bytes as u64 + 64) * 4).next_multiple_of(PAGE)
+    /// Returns the size of an ordinary segment file.
+    pub(crate) fn segment_file_bytes(&self) -> u64 {
+        self.segment_bytes.next_multiple_of(PAGE)
     }
 
-    /// Brings segments and the largest batch together where they do not go together: a batch that was asked for has
-    /// segments made for it; otherwise it is as large as segments allow.
+    /// Returns these settings as older nodes of a cluster accept them. Those nodes require segments of whole pages that
+    /// hold four of the largest batches, so only `segment_bytes` can differ.
     #[cfg(feature = "network")]
-    pub(crate) fn fit_segments(&mut self, is_batch_given: bool) {
-        if self.segment_bytes > SEGMENT_BYTES_MAX {
-            return; // `check` says so
-        }
-        self.segment_bytes = self.segment_bytes.max(SEGMENT_BYTES_MIN).next_multiple_of(PAGE);
-        if is_batch_given {
-            self.segment_bytes = self.segment_bytes.max(Self::segment_bytes_for(self.max_message_bytes as usize));
-        } else {
-            self.max_message_bytes = self.max_message_bytes.min(Self::batch_bytes_limit(self.segment_bytes));
-        }
+    pub(crate) fn for_older_nodes(&self) -> Self {
+        let least = self.segment_bytes.max((u64::from(self.max_message_bytes) + 64) * 4);
+        Self { segment_bytes: least.checked_next_multiple_of(PAGE).unwrap_or(least), ..self.clone() }
     }
 
     /// Checks every limit.
@@ -310,13 +304,13 @@ impl TopicConfig {
             return refuse("partitions", self.partitions.to_string(), format!("1 to {PARTITIONS_MAX} are allowed"));
         }
         let segment = self.segment_bytes;
-        if !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&segment) || !segment.is_multiple_of(PAGE) {
-            let limit = format!("{SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX} in steps of {PAGE} are allowed");
+        if !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&segment) {
+            let limit = format!("{SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX} are allowed");
             return refuse("segment.bytes", segment.to_string(), limit);
         }
-        let batch_limit = Self::batch_bytes_limit(segment);
+        let batch_limit = Self::batch_bytes_limit(SEGMENT_BYTES_MAX);
         if !(1024..=batch_limit).contains(&self.max_message_bytes) {
-            let limit = format!("1024 to {batch_limit}, a quarter of segment.bytes, are allowed");
+            let limit = format!("1024 to {batch_limit} are allowed");
             return refuse("max.message.bytes", self.max_message_bytes.to_string(), limit);
         }
         if self.flush_messages == Some(0) {
@@ -692,8 +686,8 @@ mod tests {
             (|c| c.partitions = 0, "partitions = 0", "1 to 10000"),
             (|c| c.partitions = 10_001, "partitions = 10001", "1 to 10000"),
             (|c| c.segment_bytes = 1000, "segment.bytes = 1000", "65536 to 1073741824"),
-            (|c| c.segment_bytes = (1 << 20) + 1, "segment.bytes = 1048577", "steps of 4096"),
-            (|c| c.segment_bytes = 64 << 10, "max.message.bytes = 1048576", "1024 to 16320"),
+            (|c| c.segment_bytes = (1 << 30) + 1, "segment.bytes = 1073741825", "65536 to 1073741824"),
+            (|c| c.max_message_bytes = 256 << 20, "max.message.bytes = 268435456", "1024 to 268435392"),
             (|c| c.flush_messages = Some(0), "flush.messages = 0", "at least 1"),
             (|c| c.max_compaction_lag = Some(Duration::ZERO), "max.compaction.lag.ms = 0", "at least 1"),
             (

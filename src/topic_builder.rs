@@ -30,7 +30,6 @@ pub struct TopicBuilder {
     registry: Arc<Registry>,
     name: String,
     config: TopicConfig,
-    max_message_bytes: Option<u32>,
 }
 
 impl TopicBuilder {
@@ -40,7 +39,6 @@ impl TopicBuilder {
             registry: Arc::clone(registry),
             name: name.into(),
             config: TopicConfig::default(),
-            max_message_bytes: None,
         }
     }
 
@@ -51,18 +49,18 @@ impl TopicBuilder {
         self
     }
 
-    /// Size of a segment file in bytes. 64 KiB to 1 GiB in steps of 4 KiB; default 64 MiB.
+    /// Size of a segment file in bytes. 64 KiB to 1 GiB; default 64 MiB. It does not limit the size of a batch.
     #[doc(alias = "segment.bytes")]
     pub fn segment_bytes(mut self, bytes: u64) -> Self {
         self.config.segment_bytes = bytes;
         self
     }
 
-    /// The largest batch in bytes, as encoded: a record may be that large less about 100 bytes. 1 KiB to a quarter
-    /// of a segment; default 1 MiB, or that quarter where it is less.
+    /// The largest batch in bytes, as encoded: a record may be that large less about 100 bytes. 1 KiB to 256 MiB
+    /// less 64 bytes; default 1 MiB.
     #[doc(alias = "max.message.bytes")]
     pub fn max_message_bytes(mut self, bytes: u32) -> Self {
-        self.max_message_bytes = Some(bytes);
+        self.config.max_message_bytes = bytes;
         self
     }
 
@@ -137,7 +135,6 @@ impl TopicBuilder {
 
     /// All settings at once, for example as they were read from text.
     pub fn config(mut self, config: TopicConfig) -> Self {
-        self.max_message_bytes = Some(config.max_message_bytes);
         self.config = config;
         self
     }
@@ -170,12 +167,8 @@ impl TopicBuilder {
         self.get(Want::OpenOrCreate)
     }
 
-    fn get(mut self, want: Want) -> Result<Topic> {
+    fn get(self, want: Want) -> Result<Topic> {
         let name = TopicName::new_for_users(&self.name)?;
-        self.config.max_message_bytes = self.max_message_bytes.unwrap_or_else(|| {
-            let quarter = TopicConfig::batch_bytes_limit(self.config.segment_bytes.clamp(64 << 10, 1 << 30));
-            self.config.max_message_bytes.min(quarter)
-        });
         self.registry.topic_for(&self.caller, &name, want, &self.config)
     }
 }

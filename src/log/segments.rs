@@ -120,10 +120,11 @@ impl Segments {
         slots.iter().zip(ends).map(|(slot, end)| Piece { base: slot.base, end, slot: Arc::clone(slot) }).collect()
     }
 
-    /// Puts a new segment behind the others, which takes `bytes` on the disk so far.
+    /// Adds a new last segment, which takes `bytes` on the disk so far. It replaces an empty one with the same base offset.
     pub(crate) fn push(&self, segment: &Arc<Segment>, bytes: u64) {
         let mut slots = self.slots.write();
         let base = segment.base_offset();
+        slots.pop_if(|last| last.base == base);
         assert!(slots.last().is_none_or(|last| last.base < base), "segment {base} is not behind the last one");
         slots.push(Slot::new(base, bytes, Arc::downgrade(segment)));
     }
@@ -322,7 +323,8 @@ impl Segments {
             if spares.ready.first().is_some_and(|spare| spare.bytes() == bytes) {
                 return Ok(spares.ready.remove(0));
             }
-            (spares.number(), std::mem::take(&mut spares.ready))
+            let usual = log.spec.settings.segment_bytes();
+            (spares.number(), spares.ready.extract_if(.., |spare| spare.bytes() != usual).collect::<Vec<_>>())
         };
         // Made before the size of segments was altered.
         for spare in of_other_size {

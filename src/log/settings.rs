@@ -51,7 +51,7 @@ impl Settings {
             // Relaxed: each number stands for itself; that an old one is used once more harms nothing.
             cell.store(value, Ordering::Relaxed);
         };
-        set(&self.segment_bytes, config.segment_bytes);
+        set(&self.segment_bytes, config.segment_file_bytes());
         set(&self.max_message_bytes, u64::from(config.max_message_bytes));
         set(&self.flush_messages, config.flush_messages.unwrap_or(NEVER));
         set(&self.flush_ms, config.flush_interval.map_or(NEVER, millis));

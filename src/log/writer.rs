@@ -5,10 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::batch;
-use crate::config::TopicConfig;
+use crate::config::PAGE;
 use crate::error::{Error, Result, is_full};
 use crate::log::budget::{Spent, Taken};
 use crate::log::{Log, LogSpec};
+use crate::storage::frame;
 use crate::storage::segment::{FIRST_FRAME, Found, Header, Pace, SegmentWriter, Span};
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 
@@ -186,26 +187,30 @@ impl LogWriter {
             reserve(log, current, 0)?; // for the seal
         }
         let LogSpec { fs, owner, settings, .. } = &log.spec;
-        // A batch from before the settings were altered may be larger than segments are now (F-12).
-        let bytes = settings.segment_bytes().max(TopicConfig::segment_bytes_for(len));
+        // A batch that is larger than a segment gets one that fits it (F-12).
+        let bytes = settings.segment_bytes().max(frame::end_of(FIRST_FRAME, len as u64).next_multiple_of(PAGE));
         let spare = log.segments.take_spare(log, bytes, FIRST_FRAME + len as u64)?;
         let (generation, base_offset) = (fs.random(), self.end);
         let header = Header { generation, base_offset, bytes, owner: *owner, compacted: None };
         let failed = |e| log.space_error("begin a segment in", &log.spec.dir, e, bytes);
-        if let Err(error) = spare.label(&header) {
+        // An empty segment that is too small for the batch has the new one's name, so it is replaced and not sealed. The
+        // recovery point may already be in it: the new header must be durable before the rename.
+        let replaces = self.segment() == Some(base_offset);
+        let sync_header = || if replaces { fs.open(spare.path())?.sync_data() } else { Ok(()) };
+        if let Err(error) = spare.label(&header).and_then(|()| sync_header()) {
             log.segments.give_back(spare);
             return Err(failed(error));
         }
         // Sealed before the next one has its name: a process that dies between the two leaves a log that ends in a
         // sealed segment, and not one that looks as if frames were missing. Should the name fail, the next append
         // tries again.
-        if let Some(current) = &mut self.current
+        if let Some(current) = self.current.as_mut().filter(|_| !replaces)
             && let Err(error) = current.seal()
         {
             log.segments.give_back(spare);
             return Err(write_failed(log, current, 0, error));
         }
-        self.current = None;
+        self.current.take_if(|_| !replaces);
         let next = SegmentWriter::create(&**fs, spare, header).map_err(|(spare, error)| {
             log.segments.give_back(spare);
             failed(error)

@@ -171,8 +171,19 @@ fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 /// Writes [`contents`] into `dir`, commits a part of it for the group, and closes in order.
 fn write(dir: &Path) {
     let broker = Broker::builder().data_dir(dir).clock(Clock::manual(NOW)).min_free_bytes(0).open().expect("opened");
-    broker.topic("empty").segment_bytes(SEGMENT_BYTES).flush_interval(None).create().expect("created");
-    let events = broker.topic("events").partitions(PARTITIONS).segment_bytes(SEGMENT_BYTES).flush_messages(1000);
+    broker
+        .topic("empty")
+        .segment_bytes(SEGMENT_BYTES)
+        .max_message_bytes(16_320)
+        .flush_interval(None)
+        .create()
+        .expect("created");
+    let events = broker
+        .topic("events")
+        .partitions(PARTITIONS)
+        .segment_bytes(SEGMENT_BYTES)
+        .max_message_bytes(16_320)
+        .flush_messages(1000);
     let events = events.create().expect("created");
     let mut producer = events.producer().expect("a producer");
     for partition in 0..PARTITIONS {

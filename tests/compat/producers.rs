@@ -135,7 +135,8 @@ fn producer(topic: &Topic, name: &str) -> IdempotentProducer {
 fn fresh() -> TempDir {
     let home = tempfile::tempdir().expect("a temporary directory");
     let broker = open(home.path());
-    let orders = broker.topic("orders").segment_bytes(SEGMENT_BYTES).create().expect("created");
+    let orders =
+        broker.topic("orders").segment_bytes(SEGMENT_BYTES).max_message_bytes(16_320).create().expect("created");
     let mut loader = producer(&orders, LOADER.0);
     loader.send(10, Record::new("a")).expect("stored");
     loader.send_batch(&[(20, Record::new("b").header("trace", b"4bf9")), (21, Record::new("c"))]).expect("stored");

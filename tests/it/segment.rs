@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use headwater::fs::Simulated;
 use headwater::fs::simulated::OpKind;
-use headwater::{Record, Start, Timestamp, Topic};
+use headwater::time::Clock;
+use headwater::{Record, Retention, Start, Timestamp, Topic};
 
 use crate::support::{
-    DATA, SMALL, close, directory, drain, files, machine, open_dir, open_on, quick, reader, segments, small_topic,
-    values,
+    DATA, SMALL, builder_on, close, directory, drain, files, machine, open_dir, open_on, quick, reader, segments,
+    small_topic, values,
 };
 
 fn value(number: u64) -> String {
@@ -231,7 +232,7 @@ fn a_record_that_just_fits_and_one_that_does_not_fit_the_rest_of_a_segment_are_b
         let broker = open_on(&fs);
         let topic = small_topic(&broker, "t");
         let mut producer = topic.producer().expect("a producer");
-        let limit = topic.config().max_message_bytes as usize;
+        let limit = SMALL as usize / 4 - 64;
         let mut expected = Vec::new();
         // Sizes that leave every rest of a segment: 0, less than a frame's head, a little more.
         for number in 0..300_usize {
@@ -249,4 +250,53 @@ fn a_record_that_just_fits_and_one_that_does_not_fit_the_rest_of_a_segment_are_b
             assert_eq!(drain(&mut reader(&topic)).last().map(|record| record.offset), Some(299));
         }
     }
+}
+
+#[test]
+fn small_segments_accept_every_allowed_batch() {
+    for segment_bytes in [SMALL, 100_001, 1 << 20] {
+        let fs = machine();
+        let broker = open_on(&fs);
+        let topic = broker.topic("t").create().expect("new");
+        topic.alter(|config| config.segment_bytes = segment_bytes).expect("altered");
+        let mut producer = topic.producer().expect("a producer");
+        // The frames of the middle sizes end just before, at and just after the end of a page.
+        let sizes = [1, (1 << 20) - 100, 1, 69_535, 69_544, 69_545, 1];
+        let expected = sizes.map(|size| "x".repeat(size));
+        for value in &expected {
+            producer.send(Record::new(value)).expect("it is within max.message.bytes");
+        }
+        for after in [fs.kill(), fs.crash(0)] {
+            let topic = open_on(&after).topic("t").open().expect("opens");
+            assert_eq!((topic.config().segment_bytes, topic.config().max_message_bytes), (segment_bytes, 1 << 20));
+            assert!(values(&topic) == expected, "records differ with segments of {segment_bytes}");
+        }
+    }
+}
+
+#[test]
+fn a_large_batch_replaces_an_empty_segment_that_is_too_small_and_survives_any_power_cut() {
+    let (fs, clock) = (machine(), Clock::manual(Timestamp(0)));
+    let broker = builder_on(&fs).clock(clock.clone()).open().expect("a broker");
+    let topic = broker.topic("t").segment_bytes(SMALL).segment_age(Duration::from_secs(1));
+    let topic = topic.retention(Retention::bytes(1 << 40)).create().expect("new");
+    let mut producer = topic.producer().expect("a producer");
+    producer.send(Record::new("first")).expect("sent");
+    let mut consumer = reader(&topic);
+    assert_eq!(drain(&mut consumer).len(), 1);
+    clock.advance(Duration::from_secs(1));
+    assert_eq!(broker.housekeep().expect("kept").segments_rolled, 1);
+
+    let large = "x".repeat(70_000);
+    fs.on_operation(|fs, _| {
+        for after in (0..6).map(|seed| fs.crash(seed)).chain([fs.kill()]) {
+            let topic = open_on(&after).topic("t").open().expect("opens");
+            quick(&topic).send(Record::new("next")).expect("sent");
+            assert_eq!(values(&topic)[0], "first");
+        }
+    });
+    producer.send(Record::new(&large)).expect("sent");
+    fs.on_operation(|_, _| {});
+    assert_eq!(drain(&mut consumer).pop().map(|read| read.value.len()), Some(large.len()));
+    assert!(values(&open_on(&fs.crash(0)).topic("t").open().expect("opens")) == ["first", &large]);
 }

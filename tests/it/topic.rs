@@ -75,9 +75,8 @@ fn a_setting_outside_its_limits_is_refused_with_name_value_and_limit_and_nothing
         (topic().partitions(PARTITIONS_MAX + 1), "partitions = 10001", "1 to 10000"),
         (topic().segment_bytes(SEGMENT_BYTES_MIN - 4096), "segment.bytes = 61440", "65536"),
         (topic().segment_bytes(SEGMENT_BYTES_MAX + 4096), "segment.bytes = 1073745920", "1073741824"),
-        (topic().segment_bytes(SEGMENT_BYTES_MIN + 1), "segment.bytes = 65537", "steps of 4096"),
         (topic().max_message_bytes(1023), "max.message.bytes = 1023", "1024"),
-        (topic().segment_bytes(SMALL).max_message_bytes(16 << 10), "max.message.bytes = 16384", "a quarter"),
+        (topic().max_message_bytes(256 << 20), "max.message.bytes = 268435456", "268435392"),
         (topic().flush_messages(0), "flush.messages = 0", "at least 1"),
         (topic().flush_interval(Duration::from_micros(999)), "flush.ms", "at least 1"),
     ];
@@ -88,9 +87,9 @@ fn a_setting_outside_its_limits_is_refused_with_name_value_and_limit_and_nothing
         assert!(text.contains(what) && text.contains(limit), "{what}: {text}");
     }
     assert_eq!(names(&broker), [""; 0]);
-    // The limits themselves are allowed, and the largest batch is made to fit the segment where nothing was said.
+    // The limits themselves are allowed, and a setting that was not given keeps its default.
     let small = topic().segment_bytes(SEGMENT_BYTES_MIN).create().expect("the smallest");
-    assert_eq!(small.config().max_message_bytes, (64 << 10) / 4 - 64);
+    assert_eq!(small.config().max_message_bytes, 1 << 20);
 }
 
 #[test]
@@ -196,7 +195,7 @@ fn a_full_disk_is_said_as_such_when_a_topic_is_made() {
 fn settings_are_altered_for_those_who_have_the_topic_open_and_stay_so() {
     let fs = machine();
     let broker = open_on(&fs);
-    let topic = small_topic(&broker, "t");
+    let topic = broker.topic("t").segment_bytes(SMALL).max_message_bytes(16_000).create().expect("new");
     let mut producer = topic.producer().expect("a producer");
     let value = vec![b'x'; 20_000];
     let refused = producer.send(Record::new(&value).key(b"k")).expect_err("too large");
@@ -210,7 +209,6 @@ fn settings_are_altered_for_those_who_have_the_topic_open_and_stay_so() {
     producer.send(Record::new(&value).key(b"k")).expect("it is taken by a producer that was there before");
     let sizes =
         || segments(&fs, &topic).iter().map(|path| fs.read_file(path).expect("there").len()).collect::<Vec<_>>();
-    // A quarter of a segment is the most that a batch may have: it began one of the new size.
     for _ in 0..3 {
         producer.send(Record::new(&value).key(b"k")).expect("sent");
     }
@@ -261,7 +259,7 @@ fn what_may_not_be_altered_is_refused_and_nothing_changes() {
         (|config| config.partitions = 2, "partitions = 2 is refused: a topic keeps what it has, and t has 3"),
         (|config| config.partitions = 10_001, "1 to 10000"),
         (|config| config.segment_bytes = 1, "segment.bytes = 1"),
-        (|config| config.segment_bytes = SMALL, "max.message.bytes = 1048576"),
+        (|config| config.max_message_bytes = 1, "max.message.bytes = 1"),
     ];
     for (change, words) in cases {
         let refusal = topic.alter(change).expect_err(words);

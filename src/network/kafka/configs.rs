@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::auth::resource::{Operation, Resource};
-use crate::config::TopicConfig;
+use crate::config::{SEGMENT_BYTES_MIN, TopicConfig};
 use crate::error::Error;
 use crate::network::kafka::error_code;
 use crate::network::kafka::messages::configs::{
@@ -182,19 +182,16 @@ pub(super) enum Change {
 
 /// The settings that `before` becomes by some changes, within the limits.
 ///
-/// Kafka has its largest batch and the size of segments apart; here one is at most a quarter of the other. Where both
-/// cannot hold, what was asked for as the largest batch does, and segments are as large as it needs.
+/// Kafka allows smaller segments than this broker has. A `segment.bytes` below the minimum is raised to it.
 pub(super) fn changed<'a>(
     before: &TopicConfig,
     changes: impl IntoIterator<Item = (&'a str, Change)>,
 ) -> Result<TopicConfig, Refused> {
     let mut config = before.clone();
-    let mut is_batch_given = false;
     for (name, change) in changes {
         change_one(&mut config, name, change)?;
-        is_batch_given |= name == "max.message.bytes";
     }
-    config.fit_segments(is_batch_given);
+    config.segment_bytes = config.segment_bytes.max(SEGMENT_BYTES_MIN);
     config.check()?;
     Ok(config)
 }
@@ -462,7 +459,8 @@ async fn alter(
         }
         let changes = changes?;
         let after = |before: &TopicConfig| {
-            let default = TopicConfig { partitions: before.partitions, ..TopicConfig::default() };
+            let TopicConfig { partitions, atomic_batches, .. } = *before;
+            let default = TopicConfig { partitions, atomic_batches, ..TopicConfig::default() };
             let changes = changes.iter().map(|(name, change)| (name.as_ref(), change.clone()));
             changed(if is_anew { &default } else { before }, changes)
         };
@@ -646,14 +644,15 @@ mod tests {
     }
 
     #[test]
-    fn segments_and_the_largest_batch_are_brought_together() {
+    fn segment_bytes_and_max_message_bytes_do_not_change_each_other() {
         let default = TopicConfig::default();
         let set = |settings: &[(&'static str, &str)]| {
             let settings = settings.iter().map(|(name, value)| (*name, Change::Set((*value).into())));
             changed(&default, settings).map(|config| (config.segment_bytes, config.max_message_bytes))
         };
-        assert_eq!(set(&[("segment.bytes", "1000000")]), Ok((1_003_520, 250_816)));
-        assert_eq!(set(&[("max.message.bytes", "100000000")]), Ok((400_003_072, 100_000_000)));
+        assert_eq!(set(&[("segment.bytes", "1000000")]), Ok((1_000_000, 1 << 20)));
+        assert_eq!(set(&[("segment.bytes", "1024")]), Ok((SEGMENT_BYTES_MIN, 1 << 20)));
+        assert_eq!(set(&[("max.message.bytes", "100000000")]), Ok((64 << 20, 100_000_000)));
         assert_eq!(
             set(&[("max.message.bytes", "4294967295")]).expect_err("too large").code,
             error_code::INVALID_CONFIG

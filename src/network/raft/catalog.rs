@@ -104,7 +104,8 @@ impl Catalog {
             Change::Alter { name, id, before, after } => {
                 let config = self.find(name, *id).ok_or_else(|| Error::TopicDeleted { topic: name.to_string() })?;
                 after.check().and_then(|()| after.check_after(before, name))?;
-                if config != *before {
+                // Compared as older nodes see them, so that all nodes reach the same decision.
+                if config.for_older_nodes() != before.for_older_nodes() {
                     return Ok(false);
                 }
                 (name, Some(Entry { id: *id, config: Arc::clone(after) }))

@@ -199,13 +199,20 @@ pub(crate) fn place((topic, partition): RawPlace) -> Place {
     (TopicId(topic), partition)
 }
 
+/// Encodes a topic's settings for other nodes.
+///
+/// Older nodes reject some values of `segment.bytes`, and of two entries with one name they use the last. So where it is
+/// needed, a value that they accept follows the real one. This release uses the first.
 pub(crate) fn settings(config: &TopicConfig) -> Settings {
-    config.entries().into_iter().map(|(name, value)| (name.into(), value)).collect()
+    let for_older = Some(config.for_older_nodes().segment_bytes).filter(|bytes| *bytes != config.segment_bytes);
+    let entries = config.entries().into_iter().chain(for_older.map(|bytes| ("segment.bytes", bytes.to_string())));
+    entries.map(|(name, value)| (name.into(), value)).collect()
 }
 
 pub(crate) fn config(settings: &Settings) -> Result<Arc<TopicConfig>> {
     let mut config = TopicConfig::default();
-    settings.iter().try_for_each(|(name, value)| config.set(name, value))?;
+    // In reverse, so that the first entry of a name wins.
+    settings.iter().rev().try_for_each(|(name, value)| config.set(name, value))?;
     Ok(Arc::new(config))
 }
 
@@ -358,5 +365,25 @@ impl Refusal {
             }
             Self::NotCoordinator { what } => Error::NotCoordinator { what },
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_segments_reach_new_nodes_unchanged_and_older_nodes_in_a_form_that_they_accept() {
+        for (segment_bytes, max_message_bytes) in [(1 << 20, 1 << 20), (5_000_001, 1024), (64 << 20, 100_000_000)] {
+            let real = TopicConfig { segment_bytes, max_message_bytes, ..TopicConfig::default() };
+            assert_eq!(*config(&settings(&real)).expect("known settings"), real);
+            // An older node applies the entries in order, and then checks these limits.
+            let mut older = TopicConfig::default();
+            settings(&real).iter().for_each(|(name, value)| older.set(name, value).expect("a known setting"));
+            assert!(older.segment_bytes % 4096 == 0 && u64::from(max_message_bytes) <= older.segment_bytes / 4 - 64);
+            assert_eq!(older, real.for_older_nodes());
+            assert_eq!(older, older.for_older_nodes());
+        }
+        assert_eq!(settings(&TopicConfig::default()).len(), 15, "the settings that older nodes know, once each");
     }
 }
