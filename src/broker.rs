@@ -1,5 +1,6 @@
 //! The handle a program opens: a directory, or memory, and the topics in it.
 
+mod loader;
 mod builder;
 
 use std::any::Any;
@@ -284,7 +285,7 @@ impl Broker {
     }
 
     /// Does now what is done from time to time by itself: retention, what the disk budget asks for, and compaction, in
-    /// every topic that is open. For tests, and where there are no threads. Waits until all is done, and says what was:
+    /// every topic, open or not. For tests, and where there are no threads. Waits until all is done, and says what was:
     /// where there are threads compaction gives way to whoever wants the cores, and may take its time.
     ///
     /// ```

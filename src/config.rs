@@ -68,20 +68,21 @@ pub struct TopicConfig {
     pub atomic_batches: bool,
 }
 
-/// What a topic lets go of: whole segments, oldest first, as soon as one of the limits given says so. Each partition
-/// counts for itself. The last segment, which is written to, stays; once all in it is older than the age, it is sealed
-/// and goes too.
+/// The limits by which a topic deletes records: whole segments, oldest first, as soon as one of the limits allows it. Each
+/// partition counts for itself. The active segment stays, but it is sealed and deleted too once all its records are older
+/// than the age, or once they are consumed and space is short.
 ///
-/// The broker's housekeeping does it, [from time to time](crate::BrokerBuilder::housekeeping_interval), for topics that
-/// are open. Records that are not on the disk yet are not let go of. Who reads what is let go keeps what he was lent,
-/// and is then told with [`Error::OffsetOutOfRange`] where the log begins.
+/// The broker's housekeeping applies the limits [periodically](crate::BrokerBuilder::housekeeping_interval) to every
+/// topic, whether or not the program has opened it. Records that are not yet durable are not deleted. A reader of deleted
+/// records keeps the batch that it holds, and then gets [`Error::OffsetOutOfRange`] with the new log start.
 ///
-/// ## Age, and clocks that err
-/// Age compares a segment's latest timestamp, which a producer may have chosen, with the broker's clock. A clock that
-/// jumps back lets go of nothing early, and of everything later by as much. A timestamp in the future keeps its segment
-/// and those behind it until then: [`oldest_ahead_ms`](crate::PartitionMetrics::oldest_ahead_ms) shows it, and the
-/// other limits, or [`delete_records_before`](crate::Topic::delete_records_before), go past it. A clock that jumps
-/// forward looks like time that has passed.
+/// ## Age, timestamps and clocks
+/// Age compares a segment's latest timestamp, which a producer may have chosen, with the broker's clock. Two kinds of
+/// records age from the time of their append instead: those without a timestamp (a negative one), and those whose timestamp
+/// is far in the future. Far means more than an hour, or more than [`TopicConfig::timestamp_after_max`] if that is longer.
+/// [`oldest_ahead_ms`](crate::PartitionMetrics::oldest_ahead_ms) shows timestamps that are ahead of the clock.
+///
+/// A clock that jumps back deletes nothing early. A clock that jumps forward looks like time that has passed.
 ///
 /// ```
 /// use headwater::Retention;
@@ -93,18 +94,22 @@ pub struct TopicConfig {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct Retention {
-    /// At most this many bytes of segments in each partition, the last one included, as they take room on the disk.
+    /// Keeps at least the newest so many bytes of each partition: a segment is deleted only if that much remains. Stored
+    /// batches count, not preallocated space, so this is no ceiling: that is the
+    /// [disk budget](crate::BrokerBuilder::disk_budget).
     #[doc(alias = "retention.bytes")]
     pub bytes: Option<u64>,
     /// No record whose segment's latest timestamp is older than this.
     #[doc(alias = "retention.ms")]
     pub age: Option<Duration>,
-    /// At most this many records in each partition, or offsets, where compaction has left gaps.
+    /// Keeps at least the newest so many records of each partition: a segment is deleted only if that many remain.
     pub records: Option<u64>,
     /// Nothing that every group has passed which has committed in the partition; as long as there is no such group,
     /// everything. A group that has members and has not committed there needs everything from where it began; what a
-    /// client at the Kafka port begins with is not known, so such a group needs it all. Nothing goes, either, while no
-    /// group has been joined since the broker was opened: who has committed what is read then.
+    /// client at the Kafka port begins with is not known, so such a group needs it all.
+    ///
+    /// The disk budget never deletes unconsumed records of such a topic: sends fail with [`Error::StorageFull`] instead.
+    /// The topic's other limits, if it has any, still apply to them.
     pub until_consumed: bool,
 }
 
@@ -279,6 +284,11 @@ impl TopicConfig {
     /// Returns the largest batch of which four fit into a segment of `segment_bytes`.
     pub(crate) fn batch_bytes_limit(segment_bytes: u64) -> u32 {
         u32::try_from(segment_bytes / 4 - 64).expect("a segment is at most 1 GiB")
+    }
+
+    /// Returns `max.compaction.lag.ms` if it applies, which it does to compacted topics only.
+    pub(crate) fn compaction_deadline(&self) -> Option<Duration> {
+        self.max_compaction_lag.filter(|_| self.cleanup_policy.compacts())
     }
 
     /// Returns the size of an ordinary segment file.

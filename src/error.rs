@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::types::{InvalidName, Offset, PartitionId, TopicPartition};
+use crate::types::{InvalidName, Offset, PartitionId, Timestamp, TopicPartition};
 
 /// The crate's result.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -50,6 +50,21 @@ pub enum Error {
     InvalidRecord {
         /// What is wrong with it.
         what: String,
+    },
+    /// A record's timestamp is too far from the broker's clock.
+    #[error(
+        "timestamp {} is outside the range {}..={} that {topic} accepts now; send milliseconds since 1970, or change message.timestamp.before.max.ms or message.timestamp.after.max.ms",
+        timestamp.0, earliest.0, latest.0
+    )]
+    InvalidTimestamp {
+        /// The topic.
+        topic: String,
+        /// The record's timestamp.
+        timestamp: Timestamp,
+        /// The earliest timestamp that the topic accepted at that moment.
+        earliest: Timestamp,
+        /// The latest timestamp that the topic accepted at that moment.
+        latest: Timestamp,
     },
     /// There is no such topic.
     #[error("there is no topic {topic:?} here; `open_or_create` would make it")]
@@ -542,6 +557,7 @@ impl Error {
                 | Self::InvalidConfig { .. }
                 | Self::RecordTooLarge { .. }
                 | Self::InvalidRecord { .. }
+                | Self::InvalidTimestamp { .. }
                 | Self::UnknownPartition { .. }
                 | Self::NotAssigned { .. }
                 | Self::NoGroup
@@ -561,6 +577,7 @@ impl Error {
             Self::InvalidConfig { .. } => "invalid_config",
             Self::RecordTooLarge { .. } => "record_too_large",
             Self::InvalidRecord { .. } => "invalid_record",
+            Self::InvalidTimestamp { .. } => "invalid_timestamp",
             Self::UnknownTopic { .. } => "unknown_topic",
             Self::TopicExists { .. } => "topic_exists",
             Self::UnknownPartition { .. } => "unknown_partition",

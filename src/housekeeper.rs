@@ -1,8 +1,9 @@
 //! What has to be done from time to time whether or not anybody asks: retention, the disk budget, compaction, expiry.
 //!
-//! One pass goes over the partitions that are open, one after the other, and holds none of them longer than it works
-//! there: it has no hold on topics or on the broker, so it keeps nothing alive. No lock is taken that a reader needs;
-//! the pen is taken for a moment where a segment is due to be sealed, as an append would.
+//! A pass first has the [`Loader`] open what an earlier session left and nobody has asked for. It then visits the open
+//! partitions one after the other, and holds none of them longer than it works there: it has no hold on topics or on the
+//! broker, so it keeps nothing alive. No lock is taken that a reader needs; the pen is taken for a moment where a segment is
+//! due to be sealed, as an append would.
 //!
 //! Compaction may take minutes. It has a thread of its own, which leaves the cores to others, so that neither retention
 //! nor the disk budget waits for it.
@@ -66,8 +67,12 @@ pub(crate) struct Housekeeper {
     compactor: Option<Worker<Client>>,
     /// The compactor has a job in the name of nobody, and has not begun it.
     is_compaction_asked: AtomicBool,
-    /// Whether the thread will come by. Guards, too, that it is not ended with a job in hand.
-    is_ticking: Mutex<bool>,
+    /// When the next periodic pass is due, if one is. Also keeps the threads from being ended while a job is submitted.
+    next_tick: Mutex<Option<Deadline>>,
+    /// When the broker was opened.
+    started: Timestamp,
+    /// `None` once there is nothing left to load. Held while it runs, so that whoever removes it waits for that.
+    loader: Mutex<Option<Weak<dyn Loader>>>,
     /// Partitions that are open, and some that were. Guards only itself.
     wards: Mutex<Vec<Weak<Partition>>>,
     /// Who has something of their own to see to. Held while that is done: so nobody is kept alive by it who was
@@ -92,6 +97,18 @@ pub(crate) trait Chore: Send + Sync {
     fn see_to(&self, kept: &mut Housekept) -> Result<()>;
 }
 
+/// Opens the topics and the committed offsets that need housekeeping and that no client has opened.
+pub(crate) trait Loader: Send + Sync {
+    /// Opens what it can. Returns whether it need not be called again.
+    fn load(&self) -> Result<bool>;
+}
+
+/// The first pass after a restart comes after this fraction of the interval, 5 s by default: a process that is restarted
+/// often must get its passes too.
+const FIRST_PASS_DIVISOR: u32 = 6;
+/// A short `max.compaction.lag.ms` makes passes up to so many times as frequent: one a second by default.
+const SPEEDUP_MAX: u32 = 30;
+
 impl Housekeeper {
     /// Nothing runs until there is something to do.
     pub(crate) fn new(
@@ -112,6 +129,7 @@ impl Housekeeper {
             Self {
                 fs,
                 topics_dir,
+                started: clock.now(),
                 clock,
                 interval,
                 budget: Arc::new(Budget::new(budget, worker.clone())),
@@ -119,7 +137,8 @@ impl Housekeeper {
                 worker,
                 compactor,
                 is_compaction_asked: AtomicBool::new(false),
-                is_ticking: Mutex::new(false),
+                next_tick: Mutex::default(),
+                loader: Mutex::default(),
                 wards: Mutex::default(),
                 chores: Mutex::default(),
                 passing: Mutex::new(()),
@@ -142,11 +161,31 @@ impl Housekeeper {
             chores.push(chore);
         }
         drop(chores);
-        self.tick_if_not();
+        self.tick_within(self.interval);
+    }
+
+    /// Schedules a pass that begins with `loader`. Nothing is opened here, so opening a broker stays quick.
+    pub(crate) fn load_soon(&self, loader: Weak<dyn Loader>) {
+        *self.loader.lock() = Some(loader);
+        self.tick_within(self.interval / FIRST_PASS_DIVISOR);
+    }
+
+    /// Removes the loader, and waits for it if it is running.
+    pub(crate) fn stop_loading(&self) {
+        *self.loader.lock() = None;
+    }
+
+    fn load(&self) -> Result<()> {
+        let mut loader = self.loader.lock();
+        if loader.as_ref().and_then(Weak::upgrade).map_or(Ok(true), |loader| loader.load())? {
+            *loader = None;
+        }
+        Ok(())
     }
 
     /// Takes care of a partition for as long as somebody has it open.
     pub(crate) fn look_after(&self, partition: &Arc<Partition>) {
+        partition.log().inherit_before(self.started);
         let mut wards = self.wards.lock();
         if wards.len() == wards.capacity() {
             // About to grow: so it is no longer than twice what is open.
@@ -157,8 +196,8 @@ impl Housekeeper {
 
     /// A topic was opened or altered: has the thread come by if there is something to do for it.
     pub(crate) fn expect_work(&self, config: &TopicConfig) {
-        if self.is_work(config) {
-            self.tick_if_not();
+        if let Some(interval) = self.interval_for(config) {
+            self.tick_within(interval);
         }
     }
 
@@ -174,24 +213,36 @@ impl Housekeeper {
         }
     }
 
-    fn tick_if_not(&self) {
-        let mut is_ticking = self.is_ticking.lock();
-        if !*is_ticking {
-            *is_ticking = self.tick_later();
-        }
-    }
-
     fn is_work(&self, config: &TopicConfig) -> bool {
-        self.budget.limit().is_some() || lets_go(config) || config.cleanup_policy.compacts()
+        self.budget.limit().is_some() || has_cleanup(config)
     }
 
-    fn tick_later(&self) -> bool {
-        let tick = |worker: &Arc<Worker<Call>>| worker.submit_at(Deadline::after(self.interval), Call::Tick).is_ok();
-        !self.is_ended() && self.worker.as_ref().is_some_and(tick)
+    /// Returns how often a topic needs a pass, if it needs any.
+    fn interval_for(&self, config: &TopicConfig) -> Option<Duration> {
+        let wanted = config.compaction_deadline().map_or(self.interval, |lag| lag / 2);
+        self.is_work(config).then(|| wanted.clamp(self.interval / SPEEDUP_MAX, self.interval))
+    }
+
+    /// Makes sure that a periodic pass begins within `delay`.
+    fn tick_within(&self, delay: Duration) {
+        self.schedule(&mut self.next_tick.lock(), delay);
+    }
+
+    fn schedule(&self, next_tick: &mut Option<Deadline>, delay: Duration) {
+        let due = Deadline::after(delay);
+        let is_sooner = next_tick.is_none_or(|next| next.earlier(due) != next);
+        let submit = |worker: &Arc<Worker<Call>>| worker.submit_at(due, Call::Tick).is_ok();
+        if is_sooner && !self.is_ended() && self.worker.as_ref().is_some_and(submit) {
+            *next_tick = Some(due);
+        }
     }
 
     /// The thread's turn. What fails is met again at the next, and by whoever appends.
     fn come_by(&self, call: Call) {
+        // An earlier tick has taken this one's place.
+        if call == Call::Tick && self.next_tick.lock().is_none_or(|next| next.left().is_some()) {
+            return;
+        }
         self.budget.answer();
         if self.is_ended() {
             return;
@@ -201,12 +252,16 @@ impl Housekeeper {
         if call == Call::Now {
             return;
         }
-        let mut is_ticking = self.is_ticking.lock();
-        let has_chore = self.chores.lock().iter().any(|chore| chore.strong_count() > 0);
-        let has_work =
-            has_chore || self.open().iter().any(|partition| self.is_work(&partition.log().settings().config()));
-        *is_ticking = has_work && self.tick_later();
-        if !*is_ticking {
+        // Before the other lock, which a running loader takes.
+        let has_loader = self.loader.lock().is_some();
+        let mut next_tick = self.next_tick.lock();
+        let has_chore = has_loader || self.chores.lock().iter().any(|chore| chore.strong_count() > 0);
+        let intervals = self.open().into_iter().filter_map(|open| self.interval_for(&open.log().settings().config()));
+        *next_tick = None;
+        if let Some(interval) = intervals.chain(has_chore.then_some(self.interval)).min() {
+            self.schedule(&mut next_tick, interval);
+        }
+        if next_tick.is_none() {
             self.end_threads();
             // Who has asked and was to wait is forgotten with it.
             self.budget.answer();
@@ -222,8 +277,8 @@ impl Housekeeper {
     pub(crate) fn end(&self) {
         // Release: pairs with the Acquire in `is_ended`.
         self.is_ended.store(true, Ordering::Release);
-        let mut is_ticking = self.is_ticking.lock();
-        *is_ticking = false;
+        let mut next_tick = self.next_tick.lock();
+        *next_tick = None;
         self.end_threads();
     }
 
@@ -258,9 +313,13 @@ impl Housekeeper {
     /// Everything but compaction.
     fn tend(&self, kept: &mut Housekept) -> Result<()> {
         let _passing = self.passing.lock();
+        let mut failed = self.load().err();
+        if !self.budget.is_below_mark(0) {
+            // The count does not know what was freed since the last pass.
+            self.measure();
+        }
         let wards = self.wards.lock().clone();
         let now = self.clock.now();
-        let mut failed = None;
         let passed = self.passed_if_asked(&wards);
         for ward in &wards {
             let Some(partition) = ward.upgrade() else { continue };
@@ -268,9 +327,10 @@ impl Housekeeper {
                 break;
             }
             let done = self.keep_partition(&partition, now, &passed, kept);
+            partition.log().save_append_times();
             failed = failed.or(done.err());
         }
-        let done = self.keep_budget(&wards, kept);
+        let done = self.keep_budget(&wards, now, kept);
         let seen_to = self.see_to_chores(kept);
         failed.map_or(Ok(()), Err).and(done).and(seen_to)
     }
@@ -297,9 +357,13 @@ impl Housekeeper {
         // First, so that what is sealed now can go now. On a full disk it fails, and what was sealed before is to go all the
         // more.
         let age = config.retention.age.filter(|_| lets_go(&config));
-        let expired = age.and_then(|age| log.end_if_expired(now, age));
+        // When space is short, an active segment that nobody needs any more must go too: it may hold the whole budget.
+        let consumed = passed.filter(|_| config.retention.until_consumed && lets_go(&config)).unwrap_or(0);
+        let unneeded = Some(log.end()).filter(|end| consumed.max(log.start()) >= *end && log.is_short_of_space());
+        let expired = age.and_then(|age| log.end_if_expired(now, age)).or(unneeded);
         let rolled = partition.roll_if_old(now, expired);
         kept.segments_rolled += u64::from(matches!(rolled, Ok(true)));
+        kept.count(log.delete_segments_before_start()?);
         if lets_go(&config)
             && partition.decides_on_retention()
             && let Some(end) = log.end_of_old(&Rule { retention: config.retention, now, passed })
@@ -330,7 +394,7 @@ impl Housekeeper {
     /// Whether the compactor has the job.
     fn submit(&self, client: Client) -> bool {
         // Nobody ends the thread while it is held, and once that was done there is to be no other.
-        let _ticking = self.is_ticking.lock();
+        let _next_tick = self.next_tick.lock();
         !self.is_ended() && self.compactor.as_ref().is_some_and(|compactor| compactor.submit(client).is_ok())
     }
 
@@ -393,12 +457,15 @@ impl Housekeeper {
         chores.iter().filter_map(Weak::upgrade).flat_map(|chore| chore.passed()).collect()
     }
 
-    /// Lets go of old segments until the budget has room again: of the topics that let go of anything at all, those of
-    /// the lowest priority first, and of them the oldest segment first.
-    fn keep_budget(&self, wards: &[Weak<Partition>], kept: &mut Housekept) -> Result<()> {
+    /// Frees space until the budget has room again. Spare files go first, because they hold no records. Then old segments
+    /// go, of the topics that [yield to the budget](yields_to_budget): the lowest priority first, then the oldest.
+    fn keep_budget(&self, wards: &[Weak<Partition>], now: Timestamp, kept: &mut Housekept) -> Result<()> {
         let Some(limit) = self.budget.limit() else { return Ok(()) };
         let mut used = self.measure();
         let mark = Budget::mark(limit);
+        if used > mark && wards.iter().filter_map(Weak::upgrade).filter(|open| open.log().delete_spares()).count() > 0 {
+            used = self.measure();
+        }
         if used <= mark {
             self.budget.note_pass(false);
             return Ok(());
@@ -406,8 +473,8 @@ impl Housekeeper {
         let oldest = |at: usize| {
             let partition = wards[at].upgrade()?;
             let config = partition.log().settings().config();
-            let log = Some(partition.log()).filter(|log| log.fence().is_none() && lets_go(&config))?;
-            let oldest = log.oldest_sealed()?;
+            let log = Some(partition.log()).filter(|log| log.fence().is_none() && yields_to_budget(&config))?;
+            let oldest = log.oldest_sealed(now)?;
             Some(Reverse((config.disk_priority, oldest, at)))
         };
         let mut failed = None;
@@ -466,6 +533,17 @@ impl Housekept {
 /// Whether anything of a topic is ever let go.
 fn lets_go(config: &TopicConfig) -> bool {
     config.cleanup_policy.deletes() && config.retention != Retention::forever()
+}
+
+/// Returns whether a topic needs retention or compaction.
+pub(crate) fn has_cleanup(config: &TopicConfig) -> bool {
+    lets_go(config) || config.cleanup_policy.compacts()
+}
+
+/// Returns whether the disk budget may delete a topic's records before its own limits do. A topic that is kept until it is
+/// consumed has nothing to give: retention has already deleted what was consumed.
+fn yields_to_budget(config: &TopicConfig) -> bool {
+    lets_go(config) && (!config.retention.until_consumed || seeded_bug!("retention_budget_deletes_unconsumed"))
 }
 
 /// What the files of all partitions take. One that is gone by the time it is looked at takes nothing.

@@ -112,7 +112,7 @@
 //! assert_eq!(broker.topic("orders").open()?.id(), orders.id());
 //!
 //! let refusal = broker.topic("invoices").segment_bytes(1000).create().unwrap_err();
-//! assert_eq!(refusal.to_string(), "segment.bytes = 1000 is refused: 65536 to 1073741824 in steps of 4096 are allowed");
+//! assert_eq!(refusal.to_string(), "segment.bytes = 1000 is refused: 65536 to 1073741824 are allowed");
 //! assert!(matches!(broker.topic("orders").create(), Err(Error::TopicExists { .. })));
 //! # Ok::<(), Error>(())
 //! ```

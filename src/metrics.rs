@@ -60,7 +60,7 @@ pub struct PartitionMetrics {
     /// What they took on the disk.
     pub bytes_deleted: u64,
     /// By how many milliseconds the oldest segment's latest timestamp lay ahead of the clock when retention by age last
-    /// looked: for that long, and the age, age cannot let go of it, nor of what is behind it. 0 where it does not.
+    /// looked, or 0. See [`Retention`](crate::Retention) for how such a segment ages.
     pub oldest_ahead_ms: u64,
     /// The first offset of the log.
     pub log_start: u64,

@@ -10,11 +10,13 @@ use crate::auth::caller::Caller;
 use crate::auth::guard::Guard;
 use crate::auth::principal::Principal;
 use crate::auth::resource::{Operation, Resource};
+use crate::batch::encoded_len;
 use crate::config::{Acks, OnDamage, TopicConfig};
 use crate::error::{Error, Result};
 use crate::fs::Fs;
 use crate::housekeeper::Housekeeper;
 use crate::isolation::{TRANSACTION_TOPIC, TransactionCoordinator};
+use crate::log::budget::Spent;
 use crate::log::settings::Settings;
 use crate::log::worker::Worker;
 use crate::log::{LogSpec, Workers};
@@ -463,8 +465,28 @@ impl Topic {
         &self.inner.home
     }
 
-    /// Refuses a record that could never be superseded where only the last one of each key is kept.
-    pub(crate) fn check_key(&self, record: &Record<'_>) -> Result<()> {
+    /// In a cluster, rejects a send for which this node's disk budget has no room. Once the cluster has committed a batch,
+    /// replicas cannot reject it any more and have to wait for space. A single broker finds out when it appends.
+    pub(crate) fn check_budget(&self, bytes: impl FnOnce() -> usize) -> Result<()> {
+        let home = self.home();
+        if home.replication.get().is_none() {
+            return Ok(());
+        }
+        let needed = bytes() as u64;
+        home.housekeeper.budget().admit(needed).map_err(|Spent { limit, left }| {
+            let (path, min_free) = (home.topics_dir(), home.min_free);
+            Error::StorageFull { path, free: left, needed, min_free, budget: Some(limit) }
+        })
+    }
+
+    /// Checks a record of an in-process producer: the disk budget, its timestamp, and its key if the topic is compacted.
+    pub(crate) fn check_record(&self, record: &Record<'_>) -> Result<()> {
+        self.check_budget(|| encoded_len(record))?;
+        if let Some(timestamp) = record.timestamp
+            && let Some(window) = self.inner.settings.timestamp_window(&self.home().clock)
+        {
+            window.check(timestamp, self.name())?;
+        }
         if record.key.is_some() || !self.inner.settings.compacts() {
             return Ok(());
         }

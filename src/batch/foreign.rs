@@ -15,6 +15,7 @@ use crate::batch::header::{
     put_field,
 };
 use crate::batch::{BatchError, compression};
+use crate::record::RecordView;
 use crate::types::Timestamp;
 
 /// What a batch that may be stored says of itself.
@@ -24,6 +25,8 @@ pub(crate) struct Checked {
     pub(crate) count: u32,
     /// The latest of their timestamps.
     pub(crate) max_timestamp: Timestamp,
+    /// The earliest of their timestamps other than -1, which means none; -1 if no record has one.
+    pub(crate) min_timestamp: Timestamp,
     /// Whether one of them has no key.
     pub(crate) has_keyless: bool,
     /// Whose it is, as part of a transaction: id and epoch.
@@ -73,14 +76,19 @@ pub(crate) fn check(bytes: &mut [u8], unpacked_left: &mut usize) -> Result<Check
     Ok(checked)
 }
 
-/// Which records of a batch that was checked have no key, counted from 0: the first `most` of them.
-pub(crate) fn keyless(bytes: &[u8], unpacked_left: &mut usize, most: usize) -> Result<Vec<i32>, BatchError> {
+/// Returns the indexes of the first `most` records of a checked batch for which `is_wanted` holds.
+pub(crate) fn find_records(
+    bytes: &[u8],
+    unpacked_left: &mut usize,
+    most: usize,
+    is_wanted: impl Fn(&RecordView<'_>) -> bool,
+) -> Result<Vec<i32>, BatchError> {
     uncompressed(&BatchView::parse(bytes)?, unpacked_left, |batch| {
-        let keyless = (0..).zip(batch.records()).filter_map(|(place, record)| match record {
-            Ok(record) => record.key.is_none().then_some(Ok(place)),
+        let found = (0..).zip(batch.records()).filter_map(|(place, record)| match record {
+            Ok(record) => is_wanted(&record).then_some(Ok(place)),
             Err(error) => Some(Err(error)),
         });
-        keyless.take(most).collect()
+        found.take(most).collect()
     })
 }
 
@@ -107,6 +115,7 @@ fn read(batch: &BatchView<'_>) -> Result<Checked, BatchError> {
     let mut checked = Checked {
         count: 0,
         max_timestamp: Timestamp(i64::MIN),
+        min_timestamp: Timestamp(-1),
         has_keyless: false,
         transaction: None,
         compression: Compression::None,
@@ -115,6 +124,9 @@ fn read(batch: &BatchView<'_>) -> Result<Checked, BatchError> {
         let record = record?;
         checked.count += 1;
         checked.max_timestamp = checked.max_timestamp.max(record.timestamp);
+        if record.timestamp.0 != -1 && (checked.min_timestamp.0 == -1 || record.timestamp < checked.min_timestamp) {
+            checked.min_timestamp = record.timestamp;
+        }
         checked.has_keyless |= record.key.is_none();
     }
     Ok(checked)

@@ -142,13 +142,17 @@ impl BrokerBuilder {
 
     /// What the files of all topics together may take on the disk. Default: what the disk has.
     ///
-    /// Once seven eighths of it are in use, housekeeping lets go of old segments, the oldest of those topics first that
-    /// have the lowest [`disk_priority`](TopicConfig::disk_priority): but only of topics that are open, that have some
-    /// [`Retention`](crate::Retention) and whose policy is not
-    /// [`CleanupPolicy::Compact`](crate::CleanupPolicy::Compact), and never the last segment of a partition. A topic
-    /// that keeps its records for ever keeps them. When nothing more may go and the budget is spent, appends are refused
-    /// with [`Error::StorageFull`], which names it. A producer that is faster than the disk can delete may meet that
-    /// too, and succeeds if it tries again.
+    /// Once seven eighths of it are in use, housekeeping deletes spare files, and then old segments before their retention
+    /// ends: the oldest first, of the topics with the lowest [`disk_priority`](TopicConfig::disk_priority). It takes only
+    /// from topics that have a [`Retention`](crate::Retention) limit and whose policy is not
+    /// [`CleanupPolicy::Compact`](crate::CleanupPolicy::Compact), and never from a partition's active segment. A topic that
+    /// keeps its records for ever, or [until they are consumed](crate::Retention::until_consumed), keeps them. When nothing
+    /// more may be deleted and the budget is spent, appends fail with [`Error::StorageFull`], which names it. A producer that
+    /// is faster than the disk can delete may get that error too, and succeeds if it tries again.
+    ///
+    /// So that a spent budget can be freed again, commits and the broker's other internal topics are never rejected for it.
+    /// In a cluster the node that receives a send rejects it, and replicas of a topic that is kept until it is consumed may
+    /// exceed their budget for batches that are already committed. Give all nodes the same budget.
     ///
     /// Blocks count, not lengths: also those of files that were prepared to become segments, about two a partition that
     /// is written to. Opening and each round of housekeeping look at every file for that, some microseconds each.
@@ -204,8 +208,12 @@ impl BrokerBuilder {
         self
     }
 
-    /// How often retention, compaction and the disk budget are seen to, while any topic that is open asks for one of
-    /// them. At least 1 ms; default 30 s.
+    /// How often retention, compaction, the disk budget and the expiry of committed offsets are applied, to all topics,
+    /// whether or not the program has opened them. At least 1 ms; default 30 s.
+    ///
+    /// The first pass after a restart comes after a sixth of the interval. A short
+    /// [`max_compaction_lag`](TopicConfig::max_compaction_lag) makes passes up to thirty times as frequent. Once the last
+    /// `Broker` handle is dropped, only topics that are still in use are served.
     #[doc(alias = "log.retention.check.interval.ms")]
     pub fn housekeeping_interval(mut self, interval: Duration) -> Self {
         self.housekeeping_interval = interval;
@@ -402,6 +410,7 @@ impl BrokerBuilder {
         };
         #[cfg(feature = "network")]
         broker.start_transaction_coordinator(is_node);
+        broker.resume_housekeeping(is_node);
         Ok(broker)
     }
 }

@@ -102,8 +102,27 @@ impl Budget {
         limit - limit / 8
     }
 
-    /// Takes `bytes` of what is left.
-    pub(crate) fn take(&self, bytes: u64) -> Result<Taken<'_>, Spent> {
+    /// Returns whether `bytes` more can be used without reaching the point at which old segments are deleted.
+    pub(crate) fn is_below_mark(&self, bytes: u64) -> bool {
+        self.limit.is_none_or(|limit| self.used().saturating_add(bytes) <= Self::mark(limit))
+    }
+
+    /// Checks that a cluster may be asked to append `bytes`. Once housekeeping can free nothing more, a sixteenth of the
+    /// budget is kept for batches that are already on their way.
+    pub(crate) fn admit(&self, bytes: u64) -> Result<(), Spent> {
+        let Some(limit) = self.limit else { return Ok(()) };
+        let reserve = if self.pause().is_zero() { 0 } else { limit / 16 };
+        let left = (limit - reserve).saturating_sub(self.used());
+        if bytes <= left {
+            return Ok(());
+        }
+        self.ask();
+        self.note_refused(bytes + reserve);
+        Err(Spent { limit, left })
+    }
+
+    /// Takes `bytes`, and may exceed the limit by `overdraft` for that.
+    pub(crate) fn take(&self, bytes: u64, overdraft: u64) -> Result<Taken<'_>, Spent> {
         let Some(limit) = self.limit else { return Ok(Taken { budget: self, bytes: 0 }) };
         // Relaxed, here and below: a count orders nothing but itself, and is exact by being one.
         let measured = self.measured.load(Ordering::Relaxed);
@@ -111,7 +130,7 @@ impl Budget {
         if before.saturating_add(bytes) > Self::mark(limit) {
             self.ask();
         }
-        if before.saturating_add(bytes) > limit {
+        if before.saturating_add(bytes) > limit.saturating_add(overdraft) {
             self.taken.fetch_sub(bytes, Ordering::Relaxed); // Relaxed: as above.
             self.note_refused(bytes);
             return Err(Spent { limit, left: limit.saturating_sub(before) });
@@ -171,22 +190,22 @@ mod tests {
     #[test]
     fn no_more_is_taken_than_there_is_and_what_was_freed_is_seen_when_it_is_measured() {
         let budget = Budget::new(Some(800), None);
-        let take = |bytes| budget.take(bytes).map(drop);
+        let take = |bytes| budget.take(bytes, 0).map(drop);
         assert_eq!(budget.settle(|| 500), 500);
         assert_eq!(take(300), Ok(()));
         assert_eq!(take(1), Err(Spent { limit: 800, left: 0 }));
         assert_eq!(budget.settle(|| 100), 100);
         assert_eq!(take(700), Ok(()));
         assert_eq!(take(1), Err(Spent { limit: 800, left: 0 }));
-        assert!(Budget::new(None, None).take(u64::MAX).is_ok());
+        assert!(Budget::new(None, None).take(u64::MAX, 0).is_ok());
     }
 
     #[test]
     fn what_is_taken_and_not_yet_on_the_disk_counts_whoever_measures_meanwhile() {
         let budget = Budget::new(Some(800), None);
-        let before = budget.take(300).expect("there is room");
+        let before = budget.take(300, 0).expect("there is room");
         let used = budget.settle(|| {
-            drop(budget.take(200));
+            drop(budget.take(200, 0));
             0
         });
         assert_eq!(used, 500);

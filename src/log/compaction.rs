@@ -388,8 +388,8 @@ impl<'a> Run<'a> {
         if self.policy.min_lag.is_zero() {
             return Ok(false);
         }
-        let latest = self.log.segments.open(self.log, source.offsets.start)?.latest();
-        Ok(latest > self.ago(self.policy.min_lag))
+        let segment = self.log.segments.open(self.log, source.offsets.start)?;
+        Ok(self.log.retention_time(&segment, self.now) > self.ago(self.policy.min_lag))
     }
 
     fn ago(&self, lag: Duration) -> Timestamp {

@@ -12,6 +12,7 @@ pub(crate) mod budget;
 pub(crate) mod fence;
 #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "other hosts come with the network"))]
 pub(crate) mod suspects;
+pub(crate) mod append_times;
 pub(crate) mod segments;
 pub(crate) mod sync_retry;
 pub(crate) mod flush;
@@ -595,6 +596,7 @@ impl Log {
     /// Closes in order: everything synced, and the control file says so. The writer takes nothing more by now.
     pub(crate) fn close(&self) -> Result<()> {
         let closed = self.sync_here(self.end()).and_then(|()| self.flush.mark_clean(self));
+        self.save_append_times();
         self.abandon();
         closed
     }

@@ -3,10 +3,10 @@
 //! The start of the log moves first, durably, and then files go: a crash between the two leaves files that the next
 //! open removes, and never a log with a hole in it. Only what is on the disk is let go of, and never the last segment.
 //!
-//! Age goes by a segment's latest timestamp, which producers may have chosen, against the clock of now:
-//! - a clock that jumps back keeps records longer, by as much as it jumped, and lets go of nothing early;
-//! - a timestamp in the future keeps its segment, and what is behind it, until then and the age after: the metric
-//!   [`oldest_ahead_ms`](crate::PartitionMetrics::oldest_ahead_ms) says so, and the other limits do not care;
+//! As in Kafka, a limit on bytes or records deletes a segment only if at least the limit remains without it.
+//!
+//! Age compares a segment's [`retention_time`](Log::retention_time) with the clock:
+//! - a clock that jumps back keeps records longer, and deletes nothing early;
 //! - a clock that jumps forward cannot be told from time that has passed.
 
 use std::ops::Range;
@@ -15,7 +15,8 @@ use std::time::Duration;
 use crate::config::Retention;
 use crate::error::{Error, Result};
 use crate::log::Log;
-use crate::log::segments::{Freed, Piece};
+use crate::log::segments::{Freed, Piece, Unit};
+use crate::storage::segment::{FIRST_FRAME, Found, Segment};
 use crate::types::{Offset, Timestamp};
 
 /// When a log lets go of what.
@@ -41,9 +42,11 @@ impl Log {
         let Retention { bytes, age, records, until_consumed } = rule.retention;
         let passed = rule.passed.filter(|_| until_consumed).unwrap_or(0);
         let counts = [
-            bytes.map_or(0, |limit| self.beyond_bytes(sealed, &pieces, limit)),
+            bytes.map_or(0, |limit| self.beyond_limit(&pieces, Unit::Bytes, limit).min(sealed.len())),
+            // A log has no more records than offsets, so as a rule nothing has to be counted.
             records
-                .map_or(0, |limit| sealed.partition_point(|piece| self.end() - piece.base.max(self.start()) > limit)),
+                .filter(|limit| sealed.first().is_some_and(|oldest| self.end() - oldest.end >= *limit))
+                .map_or(0, |limit| self.beyond_limit(&pieces, Unit::Records, limit).min(sealed.len())),
             sealed.partition_point(|piece| piece.end <= passed),
             age.map_or(0, |age| self.beyond_age(sealed, rule.now, age)),
         ];
@@ -51,15 +54,40 @@ impl Log {
         Some(sealed[last].end)
     }
 
-    /// How many of the oldest have to go until all together take no more than `limit`.
-    fn beyond_bytes(&self, sealed: &[Piece], all: &[Piece], limit: u64) -> usize {
-        let mut left: u64 = all.iter().map(|piece| self.segments.bytes_of(self, piece)).sum();
-        let mut count = 0;
-        while left > limit && count < sealed.len() {
-            left -= self.segments.bytes_of(self, &sealed[count]);
-            count += 1;
+    /// Returns how many of the oldest segments can be deleted so that the others still store at least `limit`. A segment
+    /// that cannot be read counts as empty.
+    fn beyond_limit(&self, pieces: &[Piece], unit: Unit, limit: u64) -> usize {
+        let (mut count, mut kept) = (pieces.len(), 0);
+        while kept < limit && count > 0 {
+            count -= 1;
+            kept += pieces[count].stored(unit, || {
+                let segment = self.segments.open(self, pieces[count].base).ok()?;
+                Some(match unit {
+                    Unit::Bytes => stored_bytes(&segment),
+                    Unit::Records => self.stored_records(&segment),
+                })
+            });
         }
         count
+    }
+
+    /// Counts the records of a segment. Offsets that compaction has emptied and transaction markers are none.
+    fn stored_records(&self, segment: &Segment) -> u64 {
+        if segment.compacted().is_none() && !self.has_append_time(segment) {
+            return segment.end_offset() - segment.base_offset();
+        }
+        let (mut position, mut records) = (FIRST_FRAME, 0);
+        loop {
+            match segment.at(position) {
+                Found::Batch { batch, end } => {
+                    let header = batch.header();
+                    records += if header.is_control() { 0 } else { u64::from(header.records_count) };
+                    position = end;
+                }
+                Found::Hole(hole) if hole.resume_offset.is_some() => position = hole.resume,
+                Found::Hole(_) | Found::End => return records,
+            }
+        }
     }
 
     /// How many of the oldest have nothing that is younger. One that cannot be read goes with the one behind it.
@@ -67,9 +95,9 @@ impl Log {
         let mut count = 0;
         let mut ahead = 0;
         for (at, piece) in sealed.iter().enumerate() {
-            let Some(latest) = self.latest_of(piece) else { continue };
-            if !is_older(latest, now, age) {
-                ahead = latest.0.saturating_sub(now.0).max(0).unsigned_abs();
+            let Ok(segment) = self.segments.open(self, piece.base) else { continue };
+            if !is_older(self.retention_time(&segment, now), now, age) {
+                ahead = segment.latest().0.saturating_sub(now.0).max(0).unsigned_abs();
                 break;
             }
             count = at + 1;
@@ -78,16 +106,11 @@ impl Log {
         count
     }
 
-    /// The latest timestamp of a segment; `None` if it cannot be read.
-    pub(crate) fn latest_of(&self, piece: &Piece) -> Option<Timestamp> {
-        self.segments.open(self, piece.base).ok().map(|segment| segment.latest())
-    }
-
-    /// The latest timestamp of the oldest segment, if that may go: not the last one, nor what is not on the disk. One
-    /// that cannot be read is taken for the oldest of all.
-    pub(crate) fn oldest_sealed(&self) -> Option<Timestamp> {
-        let oldest = self.first_to_go()?;
-        Some(self.latest_of(&oldest).unwrap_or(Timestamp(i64::MIN)))
+    /// Returns the time from which the oldest segment ages, if it may be deleted: it must be sealed and durable. One that
+    /// cannot be read is taken for the oldest of all.
+    pub(crate) fn oldest_sealed(&self, now: Timestamp) -> Option<Timestamp> {
+        let oldest = self.segments.open(self, self.first_to_go()?.base);
+        Some(oldest.map_or(Timestamp(i64::MIN), |oldest| self.retention_time(&oldest, now)))
     }
 
     /// The end of that segment.
@@ -106,7 +129,7 @@ impl Log {
     pub(crate) fn end_if_expired(&self, now: Timestamp, age: Duration) -> Option<Offset> {
         let last = self.flush.last_segment()?;
         let end = last.end_offset();
-        (end > last.base_offset() && is_older(last.latest(), now, age)).then_some(end)
+        (end > last.base_offset() && is_older(self.retention_time(&last, now), now, age)).then_some(end)
     }
 
     /// Lets go of whole segments that lie before `offset`, as far as it is on the disk.
@@ -116,6 +139,28 @@ impl Log {
     pub(crate) fn trim_to(&self, offset: Offset) -> Result<Freed> {
         let start = |log: &Self| log.segments.base_of(offset.min(log.flush.durable()));
         self.move_start(start)
+    }
+
+    /// Deletes a segment that was still active when the log start moved to its end, and has been sealed since. That is
+    /// what happens on a replica that rolls after the leader has decided to delete.
+    ///
+    /// # Errors
+    /// As [`trim_to`](Self::trim_to).
+    pub(crate) fn delete_segments_before_start(&self) -> Result<Freed> {
+        let removed = {
+            let _arranging = self.segments.arrange();
+            let start = self.start();
+            let first = self.segments.base_of(start).filter(|first| !self.segments.before(*first).is_empty());
+            let Some(first) = first else { return Ok(Freed::default()) };
+            self.flush.note_start(self, start, first)?;
+            self.segments.let_go_before(start, first)
+        };
+        Ok(self.segments.remove_files(self, &removed))
+    }
+
+    /// Deletes the files that were prepared to become segments. Returns whether there were any.
+    pub(crate) fn delete_spares(&self) -> bool {
+        self.segments.delete_spares(self)
     }
 
     /// Has the log begin at `offset`, wherever in a segment or batch that is; returns where it begins, which is further
@@ -168,6 +213,12 @@ impl Log {
         };
         Ok(self.segments.remove_files(self, &removed))
     }
+}
+
+/// Returns the size of a segment's frames, without its header page and its unused rest.
+fn stored_bytes(segment: &Segment) -> u64 {
+    let end = segment.end_offset();
+    segment.position_of(end).unwrap_or_else(|| segment.position_before(end)).saturating_sub(FIRST_FRAME)
 }
 
 /// Whether a record of that time is older than `age`.

@@ -3,13 +3,14 @@
 //! A list of base offsets is all that a long log costs: opening a topic does not depend on its backlog, and what is
 //! mapped is what is being read, what is being written, and what is not yet on the disk.
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use crate::error::{Damage, Error, Result};
+use crate::log::append_times::AppendTimes;
 use crate::log::{Log, LogSpec};
 use crate::metrics::Counter;
 use crate::storage::name::FileName;
-use crate::storage::segment::{NoHeader, Segment, Spare, VERSION_SUPPORTED};
+use crate::storage::segment::{FIRST_FRAME, NoHeader, Segment, Spare, VERSION_SUPPORTED};
 use crate::sync::plain::{Mutex, RwLock};
 use crate::sync::{AtomicU64, Ordering};
 use crate::types::Offset;
@@ -30,6 +31,7 @@ pub(crate) struct Segments {
     /// In offset order. Guards the list; files are opened under a slot's own lock only.
     slots: RwLock<Vec<Arc<Slot>>>,
     spares: Mutex<Spares>,
+    append_times: AppendTimes,
 }
 
 #[derive(Debug)]
@@ -39,6 +41,9 @@ struct Slot {
     bytes: AtomicU64,
     /// Guards only itself.
     segment: Mutex<Weak<Segment>>,
+    /// What a sealed segment stores, once retention has measured it.
+    stored_bytes: OnceLock<u64>,
+    stored_records: OnceLock<u64>,
 }
 
 /// A segment that is there, whether or not anybody has it open.
@@ -59,7 +64,33 @@ pub(crate) struct Freed {
 
 impl Slot {
     fn new(base: Offset, bytes: u64, segment: Weak<Segment>) -> Arc<Self> {
-        Arc::new(Self { base, bytes: AtomicU64::new(bytes), segment: Mutex::new(segment) })
+        let (stored_bytes, stored_records) = Default::default();
+        Arc::new(Self {
+            base,
+            bytes: AtomicU64::new(bytes),
+            segment: Mutex::new(segment),
+            stored_bytes,
+            stored_records,
+        })
+    }
+}
+
+/// What a retention limit counts.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Unit {
+    Bytes,
+    Records,
+}
+
+impl Piece {
+    /// Returns how much the segment stores, or 0 if `measure` fails. A sealed segment is measured only once.
+    pub(crate) fn stored(&self, unit: Unit, measure: impl FnOnce() -> Option<u64>) -> u64 {
+        let cache = match unit {
+            Unit::Bytes => &self.slot.stored_bytes,
+            Unit::Records => &self.slot.stored_records,
+        };
+        let Some(stored) = cache.get().copied().or_else(measure) else { return 0 };
+        if self.end == Offset::MAX { stored } else { *cache.get_or_init(|| stored) }
     }
 }
 
@@ -75,6 +106,8 @@ struct Spares {
     is_abandoned: bool,
     /// Appends come without syncs between them.
     is_streaming: bool,
+    /// The last segment was rolled before it was full. A spare has all its blocks, so it would be mostly waste.
+    is_slow: bool,
 }
 
 impl Spares {
@@ -99,7 +132,13 @@ impl Segments {
             ahead_ms: AtomicU64::new(0),
             slots: RwLock::new(bases.iter().map(slot).collect()),
             spares: Mutex::default(),
+            append_times: AppendTimes::default(),
         }
+    }
+
+    /// Returns the append times of the segments that need one.
+    pub(crate) fn append_times(&self) -> &AppendTimes {
+        &self.append_times
     }
 
     /// The first offset of the log.
@@ -344,8 +383,10 @@ impl Segments {
             let (number, is_streaming) = {
                 let mut spares = self.spares.lock();
                 // Before the first roll nobody knows whether the log will ever need a second segment.
-                let is_needed = self.slots.read().len() > 1;
-                if !is_needed || spares.is_abandoned || spares.ready.len() >= SPARES_AHEAD {
+                let is_needed = self.slots.read().len() > 1 && !spares.is_slow;
+                // Records are not deleted to make room for a spare.
+                let has_room = log.spec.budget.is_below_mark(log.spec.settings.segment_bytes());
+                if !is_needed || !has_room || spares.is_abandoned || spares.ready.len() >= SPARES_AHEAD {
                     return;
                 }
                 (spares.number(), spares.is_streaming)
@@ -372,7 +413,9 @@ impl Segments {
         finish: impl Fn(&mut Spare) -> std::io::Result<()>,
     ) -> Result<Spare> {
         let LogSpec { fs, dir, .. } = &log.spec;
-        let made = log.check_space(allocate).and_then(|_taken| {
+        // An empty segment is not held back by the limits: the one before it can be deleted only once it exists.
+        let taken = (allocate > FIRST_FRAME).then(|| log.check_space(allocate)).transpose();
+        let made = taken.and_then(|_taken| {
             let made = Spare::make(&**fs, dir, number, bytes, allocate)
                 .and_then(|mut spare| finish(&mut spare).map(|()| spare));
             made.map_err(|e| log.space_error("make", &FileName::Spare(number).path(dir), e, allocate))
@@ -388,6 +431,25 @@ impl Segments {
         self.spares.lock().is_abandoned = true;
     }
 
+    /// Returns whether the directory may belong to another broker by now.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.spares.lock().is_abandoned
+    }
+
+    /// Deletes the spare files that nobody is working on. Returns whether there were any.
+    pub(crate) fn delete_spares(&self, log: &Log) -> bool {
+        let (ready, left_over) = {
+            let mut spares = self.spares.lock();
+            if spares.is_abandoned {
+                return false;
+            }
+            (std::mem::take(&mut spares.ready), std::mem::take(&mut spares.left_over))
+        };
+        let ready = ready.into_iter().map(|spare| spare.path().to_path_buf());
+        let paths = ready.chain(left_over.into_iter().map(|number| FileName::Spare(number).path(&log.spec.dir)));
+        paths.filter(|path| log.spec.fs.remove(path).is_ok()).count() > 0
+    }
+
     /// Lets go of those that are ready.
     #[cfg(feature = "network")]
     pub(crate) fn release_spares(&self) {
@@ -395,7 +457,8 @@ impl Segments {
     }
 
     /// Says what the next segments are for.
-    pub(crate) fn is_streaming(&self, is_streaming: bool) {
-        self.spares.lock().is_streaming = is_streaming;
+    pub(crate) fn expect(&self, is_streaming: bool, is_slow: bool) {
+        let mut spares = self.spares.lock();
+        (spares.is_streaming, spares.is_slow) = (is_streaming, is_slow);
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use crate::batch;
 use crate::config::PAGE;
 use crate::error::{Error, Result, is_full};
+use crate::log::append_times::needs_append_time;
 use crate::log::budget::{Spent, Taken};
 use crate::log::{Log, LogSpec};
 use crate::storage::frame;
@@ -22,6 +23,9 @@ const STREAM_BYTES: u64 = 1 << 20;
 /// So are batches of this size, synced or not: to write zeros ahead of them takes the disk longer than it saves a sync.
 const STREAM_BATCH_BYTES: u64 = 256 << 10;
 
+/// How much is allocated at a time once the disk budget is nearly spent.
+const SMALL_STEP_BYTES: u64 = 256 << 10;
+
 /// The writer of one log. Its owner sees to it that there is one.
 #[derive(Debug)]
 pub(crate) struct LogWriter {
@@ -31,6 +35,8 @@ pub(crate) struct LogWriter {
     is_marked_open: bool,
     /// When the first record of the last segment came, by the broker's clock; `None` while it has none.
     begun: Option<Timestamp>,
+    /// Whether the last segment ages from its appends, so that the time of each is recorded.
+    records_times: bool,
     bytes_unflushed: u64,
     records_unflushed: u64,
     /// Syncs that somebody had waited for when one was last noticed, and what was appended since.
@@ -53,12 +59,17 @@ impl LogWriter {
     pub(crate) fn new(log: Arc<Log>, current: Option<SegmentWriter>, spares: &[u64]) -> Self {
         log.segments.take_left_over(spares);
         let end = log.end();
-        let begun = current.as_ref().and_then(|current| first_time(current, log.spec.clock.now()));
+        if end > 0 {
+            log.segments.append_times().load(&log.spec, end);
+        }
+        let begun = current.as_ref().and_then(|current| first_time(&log, current));
+        let records_times = current.as_ref().is_some_and(|current| log.has_append_time(current.segment()));
         Self {
             log,
             current,
             end,
             begun,
+            records_times,
             is_marked_open: false,
             bytes_unflushed: 0,
             records_unflushed: 0,
@@ -79,7 +90,8 @@ impl LogWriter {
         }
         self.mark_open()?;
         self.log.flush.resume_after_full_disk(&self.log)?;
-        if self.seems_old(max_timestamp) && self.is_old(self.log.spec.clock.now()) {
+        let now = self.log.spec.clock.now();
+        if self.is_old(now) {
             self.roll(bytes.len())?;
         }
         let base_offset = self.end;
@@ -89,15 +101,17 @@ impl LogWriter {
         self.make_room(bytes.len())?;
         let Self { log, current, .. } = self;
         let current = current.as_mut().expect("there is room");
+        self.records_times = self.records_times || needs_append_time(&log.spec, bytes, max_timestamp, now);
+        if self.records_times {
+            log.segments.append_times().record(current.segment().base_offset()..span.end_offset, now);
+        }
         if let Err(error) = current.append(bytes, span, pace) {
             return Err(write_failed(log, current, bytes.len(), error));
         }
         if current.wants_pages(pace, bytes.len()) {
             log.prepare_soon();
         }
-        if self.begun.is_none() {
-            self.begun = Some(log.spec.clock.now());
-        }
+        self.begun.get_or_insert(now);
         self.end = span.end_offset;
         self.log.publish(self.end);
         self.ask_for_flush(bytes.len() as u64, count);
@@ -113,19 +127,10 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Whether the last segment may be too old for one more record: by what the record says, which costs nothing. If
-    /// that is wrong the housekeeping finds out.
-    fn seems_old(&self, time: Timestamp) -> bool {
-        self.begun.is_some_and(|begun| self.is_beyond_age(begun, time))
-    }
-
     /// Whether the last segment's first record is too old for another to follow it.
     fn is_old(&self, now: Timestamp) -> bool {
-        self.begun.is_some_and(|begun| self.is_beyond_age(begun, now))
-    }
-
-    fn is_beyond_age(&self, begun: Timestamp, time: Timestamp) -> bool {
-        u64::try_from(time.0.saturating_sub(begun.0)).is_ok_and(|age| age >= self.log.spec.settings.segment_age_ms())
+        let age = self.begun.and_then(|begun| u64::try_from(now.0.saturating_sub(begun.0)).ok());
+        age.is_some_and(|age| age >= self.log.spec.settings.segment_age_ms())
     }
 
     /// Begins a new segment if the last one is too old, or if everything in it is and the log still ends at `expired`:
@@ -184,8 +189,10 @@ impl LogWriter {
     fn roll(&mut self, len: usize) -> Result<()> {
         let log = &self.log;
         if let Some(current) = &mut self.current {
-            reserve(log, current, 0)?; // for the seal
+            reserve_seal(log, current)?;
         }
+        let is_half_empty = |current: &SegmentWriter| current.has_room(len.max(current.segment().size() as usize / 2));
+        let is_slow = self.current.as_ref().is_some_and(is_half_empty);
         let LogSpec { fs, owner, settings, .. } = &log.spec;
         // A batch that is larger than a segment gets one that fits it (F-12).
         let bytes = settings.segment_bytes().max(frame::end_of(FIRST_FRAME, len as u64).next_multiple_of(PAGE));
@@ -219,9 +226,9 @@ impl LogWriter {
         log.segments.push(next.segment(), next.allocated());
         log.flush.begin_segment(Arc::clone(next.segment()));
         self.current = Some(next);
-        self.begun = None;
+        (self.begun, self.records_times) = (None, false);
         if self.end > 0 {
-            log.segments.is_streaming(self.bytes_since > STREAM_BYTES);
+            log.segments.expect(self.bytes_since > STREAM_BYTES, is_slow);
             log.prepare_soon();
         }
         Ok(())
@@ -254,9 +261,21 @@ fn write_failed(log: &Log, current: &mut SegmentWriter, len: usize, error: io::E
     log.space_error("write", current.segment().path(), error, len as u64)
 }
 
+/// Allocates the few bytes of a seal. The limits do not hold that back, because only a sealed segment can be deleted.
+fn reserve_seal(log: &Log, current: &mut SegmentWriter) -> Result<()> {
+    let seal = current.lacks(0).map(|more| more.start..more.end.min(more.start + frame::HEAD_LEN));
+    let reserved = current.clear_residue().and_then(|()| seal.map_or(Ok(()), |seal| current.reserve(seal)));
+    reserved.map_err(|e| log.space_error("allocate blocks for", current.segment().path(), e, frame::HEAD_LEN))
+}
+
 fn reserve(log: &Log, current: &mut SegmentWriter, len: usize) -> Result<()> {
     current.clear_residue().map_err(|e| log.space_error("zero", current.segment().path(), e, len as u64))?;
-    let Some(more) = current.lacks(len) else { return Ok(()) };
+    let Some(mut more) = current.lacks(len) else { return Ok(()) };
+    // Near the end of the budget, a large step ahead would delete records or be refused while the batch still fits.
+    if !log.spec.budget.is_below_mark(more.end - more.start) {
+        let needed = frame::end_of(more.start, len as u64) + 2 * frame::HEAD_LEN;
+        more.end = more.end.min(needed.max(more.start + SMALL_STEP_BYTES));
+    }
     let _taken = log.check_space(more.end - more.start)?;
     let path = current.segment().path().to_path_buf();
     let needed = more.end - more.start;
@@ -265,12 +284,13 @@ fn reserve(log: &Log, current: &mut SegmentWriter, len: usize) -> Result<()> {
     Ok(())
 }
 
-/// When the first record of a segment that was there came, as near as its batch says; never later than now.
-fn first_time(current: &SegmentWriter, now: Timestamp) -> Option<Timestamp> {
-    match current.segment().at(FIRST_FRAME) {
-        Found::Batch { batch, .. } => Some(batch.header().max_timestamp.min(now)),
-        Found::End | Found::Hole(_) => None,
-    }
+/// Estimates when the first record of a segment from an earlier session was appended. It is never later than now.
+fn first_time(log: &Log, current: &SegmentWriter) -> Option<Timestamp> {
+    let Found::Batch { batch, .. } = current.segment().at(FIRST_FRAME) else { return None };
+    let now = log.spec.clock.now();
+    let timestamp = Some(batch.header().max_timestamp).filter(|timestamp| timestamp.0 >= 0);
+    let recorded = log.segments.append_times().first(current.segment().base_offset());
+    timestamp.into_iter().chain(recorded).chain([now]).min()
 }
 
 impl Log {
@@ -286,10 +306,33 @@ impl Log {
                 return Err(Error::StorageFull { path, free, needed, min_free, budget: None });
             }
         }
-        budget.take(needed).map_err(|Spent { limit, left }| {
+        budget.take(needed, self.overdraft()).map_err(|Spent { limit, left }| {
             let (path, min_free) = (dir.clone(), *min_free);
             Error::StorageFull { path, free: left, needed, min_free, budget: Some(limit) }
         })
+    }
+
+    /// Returns by how much this log may exceed the budget, so that a spent budget can still be freed.
+    fn overdraft(&self) -> u64 {
+        if self.partition().topic.is_internal() {
+            // Commits and acks are what frees consumed records. The broker's own logs keep themselves short.
+            u64::MAX
+        } else if self.is_replica() && self.settings().config().retention.until_consumed {
+            // The batch is committed, and the deletion that would make room can only be applied after it. Producers are
+            // rejected earlier, by `Topic::check_budget`.
+            self.spec.budget.limit().unwrap_or(0)
+        } else {
+            0
+        }
+    }
+
+    /// Returns whether the budget is nearly spent, or the last allocation that was refused would be refused again.
+    pub(crate) fn is_short_of_space(&self) -> bool {
+        let LogSpec { fs, dir, min_free, budget, .. } = &self.spec;
+        let refused = budget.refused();
+        !budget.is_below_mark(0)
+            || budget.limit().is_some_and(|limit| budget.used().saturating_add(refused) > limit)
+            || refused > 0 && fs.free_space(dir).is_ok_and(|free| free < min_free.saturating_add(refused))
     }
 
     /// What the system said when it was asked for space.

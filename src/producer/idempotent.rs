@@ -265,7 +265,7 @@ impl IdempotentProducer {
     fn choose(&self, number: u64, record: &Record<'_>) -> Result<PartitionId> {
         self.permit.check()?;
         self.topic.home().check_open()?;
-        self.topic.check_key(record)?;
+        self.topic.check_record(record)?;
         if let Some(partition) = record.partition {
             return Ok(partition);
         }

@@ -341,7 +341,7 @@ impl Producer {
     fn send_if(&mut self, partition: PartitionId, expected: Offset, records: &[Record<'_>]) -> Result<Offset> {
         self.permit.check()?;
         self.topic.home().check_open()?;
-        records.iter().try_for_each(|record| self.topic.check_key(record))?;
+        records.iter().try_for_each(|record| self.topic.check_record(record))?;
         self.pass(records)?;
         let acks = self.collecting.acks;
         let accumulator = self.accumulator(partition)?;
@@ -404,7 +404,7 @@ impl Producer {
     fn choose(&self, record: &Record<'_>) -> Result<PartitionId> {
         self.permit.check()?;
         self.topic.check_open()?;
-        self.topic.check_key(record)?;
+        self.topic.check_record(record)?;
         if let Some(partition) = record.partition {
             return Ok(partition);
         }

@@ -15,6 +15,7 @@ mod groups;
 mod operations;
 mod placement;
 mod repair;
+mod retention;
 mod rules;
 #[cfg(unix)]
 mod processes;

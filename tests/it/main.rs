@@ -32,6 +32,7 @@ mod queue;
 mod recovery;
 mod regression;
 mod retention;
+mod retention_time;
 mod segment;
 mod skips;
 mod subscription;

@@ -190,9 +190,11 @@ fn a_disk_budget_that_runs_out_is_told_of_before_nothing_more_is_taken() {
     let is_short =
         |alerts: &[Alert]| matches!(alerts, [Alert::DiskBudgetShort { used_bytes, .. }] if *used_bytes > 14 * SMALL);
     for _ in 0..2 {
-        fill();
-        broker.housekeep().expect("kept");
-        broker.housekeep().expect("kept");
+        // A pass frees the segment of the deleted records once it is sealed, so the budget is filled more than once.
+        for _ in 0..3 {
+            fill();
+            broker.housekeep().expect("kept");
+        }
         let told = told(&mut alerts);
         assert!(is_short(&told), "{told:?}");
         assert!(

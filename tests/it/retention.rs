@@ -45,40 +45,56 @@ fn clocked(fs: &Simulated) -> (Clock, BrokerBuilder) {
 
 // ── Bytes, records, age, groups ──
 
+/// As in Kafka's `deleteRetentionSizeBreachedSegments`: a segment goes only if the limit remains without it.
 #[test]
-fn a_partition_takes_no_more_bytes_than_it_may() {
-    let fs = machine();
-    let broker = open_on(&fs);
-    let topic = small(&broker, "t").retention(Retention::bytes(3 * SMALL)).create().expect("new");
-    fill(&topic, 2);
-    assert_eq!(broker.housekeep().expect("kept").segments_deleted, 0, "three segments were allowed");
-    fill(&topic, 4);
-    let before = range(&topic);
-    let kept = broker.housekeep().expect("kept");
-    let after = range(&topic);
-    assert_eq!((after.start, after.end), (before.end - before.end % PER_SEGMENT - 2 * PER_SEGMENT, before.end));
-    assert_eq!(segments(&fs, &topic).len(), 3);
-    let metrics = topic.metrics()[0];
-    assert_eq!((metrics.segments, metrics.segments_deleted), (3, kept.segments_deleted));
-    assert!(metrics.bytes_on_disk <= 3 * SMALL && kept.bytes_deleted == kept.segments_deleted * SMALL);
-    assert_eq!(metrics.bytes_deleted, kept.bytes_deleted);
-    assert_eq!(drain(&mut reader(&topic)).first().map(|read| read.offset), Some(after.start));
+fn a_partition_keeps_at_least_its_limit_of_stored_bytes_and_less_than_a_segment_more() {
+    // A frame has 16 bytes, a batch header 61, and this record 11 besides its value.
+    const STORED: u64 = LARGE as u64 + 88;
+    for (limit, start) in [(9 * STORED + 1, 0), (9 * STORED, 4), (5 * STORED + 1, 4), (STORED + 1, 8), (STORED, 12)] {
+        let fs = machine();
+        let broker = open_on(&fs);
+        fill(&small(&broker, "t").retention(Retention::bytes(limit)).create().expect("new"), 3);
+        for broker in [open_on(&fs.crash(0)), broker] {
+            let kept = broker.housekeep().expect("kept");
+            let topic = broker.topic("t").open().expect("there");
+            assert_eq!(range(&topic), start..13, "limit {limit}");
+            assert_eq!(drain(&mut reader(&topic)).first().map(|read| read.offset), Some(start));
+            let (metrics, deleted) = (topic.metrics()[0], start / PER_SEGMENT);
+            assert_eq!((kept.segments_deleted, kept.bytes_deleted), (deleted, deleted * SMALL));
+            assert_eq!((metrics.segments, metrics.segments_deleted), (4 - deleted, deleted));
+            assert_eq!(metrics.bytes_deleted, kept.bytes_deleted);
+        }
+    }
 }
 
 #[test]
-fn a_partition_has_no_more_records_than_it_may_but_for_those_in_its_last_segment() {
+fn a_partition_keeps_at_least_its_limit_of_records() {
     let broker = Broker::in_memory().expect("a broker");
     let of = |records| Retention::forever().records(records);
-    let topic = small(&broker, "t").retention(of(2 * PER_SEGMENT + 1)).create().expect("new");
+    let topic = small(&broker, "t").retention(of(PER_SEGMENT + 2)).create().expect("new");
     fill(&topic, 2);
     broker.housekeep().expect("kept");
-    assert_eq!(range(&topic).start, 0, "exactly as many as allowed");
-    quick(&topic).send(Record::new("one more")).expect("sent");
+    assert_eq!(range(&topic).start, 0, "one record too few would remain");
+    topic.producer().expect("a producer").send(Record::new("one more")).expect("sent");
     broker.housekeep().expect("kept");
     assert_eq!(range(&topic).start, PER_SEGMENT);
     topic.alter(|config| config.retention = of(0)).expect("altered");
     broker.housekeep().expect("kept");
     assert_eq!(range(&topic).start, 2 * PER_SEGMENT, "the last segment stays");
+}
+
+#[test]
+fn offsets_that_compaction_has_emptied_do_not_count_as_records() {
+    let broker = Broker::in_memory().expect("a broker");
+    let topic = small(&broker, "t").cleanup_policy(CleanupPolicy::CompactAndDelete).create().expect("new");
+    let mut producer = topic.producer().expect("a producer");
+    for key in ["a", "b", "c", "d"].into_iter().chain(["e"; 9]) {
+        producer.send(Record::new(&[b'x'; LARGE]).key(key)).expect("sent");
+    }
+    assert_eq!(broker.housekeep().expect("kept").records_compacted, 7);
+    topic.alter(|config| config.retention = Retention::forever().records(5)).expect("altered");
+    broker.housekeep().expect("kept");
+    assert_eq!(values(&topic).len(), 6);
 }
 
 #[test]
@@ -352,7 +368,7 @@ fn damage_among_records_that_were_deleted_costs_none_that_were_not() {
 fn a_reader_in_a_segment_that_goes_keeps_what_it_was_lent_and_is_told_where_the_log_begins() {
     for dir in [None, Some(directory())] {
         let broker = dir.as_ref().map_or_else(|| Broker::in_memory().expect("a broker"), |dir| open_dir(dir.path()));
-        let topic = small(&broker, "t").retention(Retention::bytes(SMALL)).create().expect("new");
+        let topic = small(&broker, "t").retention(Retention::bytes(1)).create().expect("new");
         fill(&topic, 5);
         let mut slow = topic.consumer(Start::Earliest).max_poll_records(1).build().expect("a consumer");
         let lent = slow.poll(Duration::ZERO).expect("a poll").expect("a record");
@@ -479,10 +495,101 @@ fn a_budget_counts_topics_that_nobody_has_open() {
     let refused = (0..3 * PER_SEGMENT).find_map(|_| producer.send(Record::new(&[b'x'; LARGE])).err());
     assert!(refused.expect("the budget is spent").error.is_full());
     broker.housekeep().expect("kept");
-    producer.send(Record::new(&[b'x'; LARGE])).expect_err("a topic that is not open gives nothing");
-    broker.topic("closed").open().expect("there");
-    broker.housekeep().expect("kept");
     producer.send(Record::new(&[b'x'; LARGE])).expect("there is room again");
+}
+
+/// Sends until the budget is spent and housekeeping frees nothing more. Returns how many sends succeeded.
+fn spend_budget(broker: &Broker, topic: &Topic) -> u64 {
+    let mut producer = topic.producer().expect("a producer");
+    let refused = (0..200).find_map(|sent| {
+        broker.housekeep().expect("kept");
+        producer.send(Record::new(&[b'x'; LARGE])).err().map(|refused| (sent, refused.error))
+    });
+    let (sent, error) = refused.expect("the budget is never spent");
+    assert!(matches!(*error, Error::StorageFull { budget: Some(_), .. }), "{error}");
+    sent
+}
+
+#[test]
+fn the_budget_never_deletes_unconsumed_records() {
+    for retention in [Retention::forever(), Retention::bytes(1 << 40).age(HOUR)] {
+        for reader in ["none", "group", "queue"] {
+            let fs = machine();
+            let open = |fs: &Simulated| builder_on(fs).disk_budget(3 << 20).open().expect("a broker");
+            let broker = open(&fs);
+            let topic = small(&broker, "t").retention(retention.until_consumed()).create().expect("new");
+            fill(&topic, 0);
+            match reader {
+                "group" => read(&broker, "g", 1),
+                "queue" => drop(broker.queue("q").topic("t").build().expect("a queue")),
+                _ => {}
+            }
+            let end = 1 + spend_budget(&broker, &topic);
+            assert_eq!(range(&topic), 0..end, "reader: {reader}");
+            let restarted = open(&fs.kill());
+            assert_eq!(restarted.housekeep().expect("kept").segments_deleted, 0, "reader: {reader}");
+        }
+    }
+}
+
+#[test]
+fn consumed_records_are_freed_after_a_restart_although_nobody_joins() {
+    let fs = machine();
+    let broker = open_on(&fs);
+    fill(&small(&broker, "t").retention(Retention::forever().until_consumed()).create().expect("new"), 3);
+    read(&broker, "g", 2 * PER_SEGMENT as usize + 1);
+    assert_eq!(open_on(&fs.crash(0)).housekeep().expect("kept").segments_deleted, 2);
+}
+
+#[test]
+fn a_consumed_active_segment_that_holds_the_whole_budget_is_freed() {
+    let dir = directory();
+    let broker = Broker::builder().data_dir(dir.path()).disk_budget(2 << 20).open().expect("a broker");
+    let topic = broker.topic("t").retention(Retention::forever().until_consumed()).create().expect("new");
+    let end = spend_budget(&broker, &topic);
+    assert!(end * LARGE as u64 > 5 << 18, "only {end} records fitted");
+    // The first commit ever: the offsets topic is created although the budget is spent.
+    let mut consumer = broker.consumer("g", Start::Earliest).topics(["t"]).build().expect("a consumer");
+    while let Some(batch) = consumer.poll(Duration::ZERO).expect("a poll") {
+        batch.commit().expect("committed");
+    }
+    broker.housekeep().expect("kept");
+    assert_eq!(range(&topic), end..end);
+    fill(&topic, 1);
+}
+
+#[test]
+fn the_budget_deletes_spare_files_before_records() {
+    let dir = directory();
+    let broker = open_dir(dir.path());
+    let topic = small(&broker, "t").retention(Retention::bytes(1 << 40)).create().expect("new");
+    fill(&topic, 5);
+    let partition = dir.path().join(format!("topics/{}-0", topic.id()));
+    let spares = || {
+        let files = std::fs::read_dir(&partition).expect("there").flatten();
+        let spares = files.filter(|file| file.file_name().to_string_lossy().starts_with("spare-"));
+        spares.filter(|file| file.metadata().is_ok_and(|file| file.len() == SMALL)).count()
+    };
+    until("two spares are ready", || spares() == 2);
+    close(broker);
+    let broker = Broker::builder().data_dir(dir.path()).disk_budget(8 * SMALL).open().expect("a broker");
+    assert_eq!((broker.housekeep().expect("kept").segments_deleted, spares()), (0, 0));
+}
+
+#[test]
+fn a_segment_that_was_active_when_the_log_start_passed_it_is_deleted_once_it_is_sealed() {
+    let fs = machine();
+    let (clock, builder) = clocked(&fs);
+    let broker = builder.open().expect("a broker");
+    let topic = small(&broker, "t").retention(Retention::forever().age(HOUR)).create().expect("new");
+    fill(&topic, 0);
+    topic.delete_records_before(0, 1).expect("deleted");
+    clock.advance(2 * HOUR);
+    assert_eq!(broker.housekeep().expect("kept").segments_deleted, 1);
+    for after in [fs.kill(), fs.crash(0)] {
+        let topic = open_on(&after).topic("t").open().expect("opens");
+        assert_eq!((range(&topic), segments(&after, &topic).len()), (1..1, 1));
+    }
 }
 
 #[test]
@@ -515,7 +622,7 @@ fn the_thread_keeps_house_without_being_asked_and_keeps_no_broker_alive() {
     let builder = Broker::builder().data_dir(dir.path()).housekeeping_interval(Duration::from_millis(2));
     let broker = builder.clone().open().expect("a broker");
     let topic = small(&broker, "t").create().expect("new");
-    topic.alter(|config| config.retention = Retention::bytes(SMALL)).expect("altered");
+    topic.alter(|config| config.retention = Retention::bytes(1)).expect("altered");
     fill(&topic, 5);
     until("all but the last segment go", || topic.metrics()[0].segments == 1);
     // Every time the lock is free at once: nothing of the broker is held behind its back.

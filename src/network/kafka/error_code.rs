@@ -146,6 +146,7 @@ pub(crate) fn code(error: &Error) -> i16 {
         Error::TooManyTopics { .. } | Error::NoQuota { .. } => POLICY_VIOLATION,
         Error::RecordTooLarge { .. } => MESSAGE_TOO_LARGE,
         Error::InvalidRecord { .. } => INVALID_RECORD,
+        Error::InvalidTimestamp { .. } => INVALID_TIMESTAMP,
         Error::OffsetOutOfRange { .. } => OFFSET_OUT_OF_RANGE,
         Error::OutOfOrderSequence { .. } => OUT_OF_ORDER_SEQUENCE_NUMBER,
         Error::ProducerFenced { .. } => INVALID_PRODUCER_EPOCH,

@@ -9,9 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::auth::resource::{Operation, Resource};
+use crate::batch::foreign::Checked;
 use crate::batch::{BatchError, Compression, foreign};
 use crate::config::Acks;
 use crate::error::{Error, Result};
+use crate::log::settings::Settings;
 use crate::log::writer::Appending;
 use crate::network::kafka::address::{check_leader, topic_of};
 use crate::network::kafka::coordinator::{Book, Transactions};
@@ -24,6 +26,7 @@ use crate::network::kafka::session::Session;
 use crate::network::kafka::transaction::Claim;
 use crate::partition::{Partition, until_durable};
 use crate::quota::Measure;
+use crate::record::RecordView;
 use crate::submission::{Completion, Submission};
 use crate::topic::Topic;
 use crate::types::Offset;
@@ -250,6 +253,7 @@ impl Storing<'_> {
         if size > limit {
             return Err(Error::RecordTooLarge { topic: topic.name().to_string(), size, limit }.into());
         }
+        topic.check_budget(|| size)?;
         // The log patches offset and epoch into it, and the frame is the connection's.
         buffer.clear();
         buffer.extend_from_slice(records);
@@ -258,15 +262,7 @@ impl Storing<'_> {
             let message = "zstd is for clients that know Produce in version 7";
             return Err(Refusal::of_all(error_code::UNSUPPORTED_COMPRESSION_TYPE, message));
         }
-        if checked.has_keyless && settings.compacts() {
-            let what = format!(
-                "a record without a key, in {}, of which only the last record of each key is kept",
-                topic.name()
-            );
-            // None are named where that would take more unpacking than a request may cause.
-            let records = foreign::keyless(buffer, unpacked_left, RECORDS_NAMED_MAX).unwrap_or_default();
-            return Err(Refusal { records, ..Error::InvalidRecord { what }.into() });
-        }
+        check_records(topic, settings, buffer, &checked, unpacked_left)?;
         let (count, max_timestamp) = (checked.count, checked.max_timestamp);
         if partition.is_replicated() {
             if let Some((id, _)) = checked.transaction {
@@ -289,6 +285,34 @@ impl Storing<'_> {
         let base_offset = appended?;
         Ok(Stored::Here { partition: Arc::clone(partition), base_offset, end: base_offset + u64::from(count) })
     }
+}
+
+/// Rejects a batch with a timestamp outside the topic's limits, or with a record without a key for a compacted topic. As
+/// in Kafka's `LogValidator`, all offending records are named, and an invalid timestamp decides the error code.
+fn check_records(
+    topic: &Topic,
+    settings: &Settings,
+    batch: &[u8],
+    checked: &Checked,
+    unpacked_left: &mut usize,
+) -> Result<(), Refusal> {
+    let (window, needs_key) = (settings.timestamp_window(&topic.home().clock), settings.compacts());
+    let check_timestamp = |timestamp| window.map_or(Ok(()), |window| window.check(timestamp, topic.name()));
+    let error = match check_timestamp(checked.max_timestamp).and_then(|()| check_timestamp(checked.min_timestamp)) {
+        Err(error) => error,
+        Ok(()) if needs_key && checked.has_keyless => {
+            let name = topic.name();
+            let what = format!("a record without a key, in {name}, of which only the last record of each key is kept");
+            Error::InvalidRecord { what }
+        }
+        Ok(()) => return Ok(()),
+    };
+    let is_invalid = |record: &RecordView<'_>| {
+        needs_key && record.key.is_none() || window.is_some_and(|window| !window.allows(record.timestamp))
+    };
+    // None are named where that would take more unpacking than a request may cause.
+    let records = foreign::find_records(batch, unpacked_left, RECORDS_NAMED_MAX, is_invalid).unwrap_or_default();
+    Err(Refusal { records, ..error.into() })
 }
 
 /// The transactional producer that has sent a request, if one has.

@@ -46,6 +46,7 @@ use crate::network::kafka::session::{Host, Limits, Peer, PortSettings, Served, S
 use crate::network::kafka::wire::{Message, Writer};
 use crate::network::security::standing::Standing;
 use crate::record::Record;
+use crate::time::Clock;
 use crate::types::{Timestamp, TopicId};
 
 pub(super) fn broker() -> Broker {
@@ -203,6 +204,37 @@ fn records_because_of_which_a_batch_is_refused_are_named() {
         let answer = send(&session, "compact", &batch);
         let named: Vec<i32> = answer.record_errors.iter().map(|record| record.batch_index).collect();
         assert_eq!((answer.error_code, named), (error_code::INVALID_RECORD, vec![1, 4]));
+    }
+}
+
+/// The expected values are those of Kafka's `LogValidator`.
+#[test]
+fn records_outside_the_timestamp_limits_are_named_and_their_batch_is_rejected() {
+    let broker = Broker::builder().in_memory().clock(Clock::manual(Timestamp(10_000))).open().expect("opens");
+    let topic = broker.topic("t").timestamp_before_max(Duration::from_secs(2));
+    let topic = topic.timestamp_after_max(Duration::from_secs(1)).create().expect("created");
+    let session = Session::for_test(&broker);
+    let cases: [(&[i64], &[i32]); 5] = [
+        (&[8_000, -1, 11_000], &[]),
+        (&[-1], &[]),
+        (&[10_000, 11_001], &[1]),
+        (&[-1, 10_000, 7_999, -1], &[2]),
+        (&[-2, 10_000, 10_000_000], &[0, 2]),
+    ];
+    for (timestamps, invalid) in cases {
+        let mut plain = BatchBuilder::new();
+        for timestamp in timestamps {
+            plain.push(&Record::new("v"), Timestamp(*timestamp)).expect("it fits");
+        }
+        let plain = plain.take();
+        for batch in CODECS.iter().map(|codec| pack(&plain, *codec)).chain([plain.clone()]) {
+            let end = topic.offsets(0).expect("there").end;
+            let answer = send(&session, "t", &batch);
+            let named: Vec<i32> = answer.record_errors.iter().map(|record| record.batch_index).collect();
+            let code = if invalid.is_empty() { 0 } else { error_code::INVALID_TIMESTAMP };
+            assert_eq!((answer.error_code, &named[..]), (code, invalid), "{timestamps:?}");
+            assert_eq!(topic.offsets(0).expect("there").end > end, invalid.is_empty());
+        }
     }
 }
 

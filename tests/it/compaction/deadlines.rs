@@ -5,7 +5,7 @@ use std::time::Duration;
 use headwater::{Record, Timestamp};
 
 use super::{HOUR, START, clocked, eager, eager_topic, housekeep, offsets, read, roll, send_in_turn};
-use crate::support::{builder_on, machine};
+use crate::support::{builder_on, close, machine};
 
 const MS: Duration = Duration::from_millis(1);
 const NO_TIMESTAMP: Timestamp = Timestamp(-1);
@@ -53,6 +53,31 @@ fn max_lag_holds_for_segments_without_a_usable_timestamp() {
             clock.advance(HOUR);
             assert!(housekeep(&broker).records_compacted >= 3, "{timestamp:?}, round {round}");
         }
+    }
+}
+
+#[test]
+fn min_lag_counts_from_the_append_for_records_without_a_usable_timestamp() {
+    for timestamp in [NO_TIMESTAMP, FUTURE] {
+        let fs = machine();
+        let (clock, builder) = clocked(&fs);
+        let mut config = eager();
+        config.min_compaction_lag = HOUR;
+        let broker = builder.open().expect("opens");
+        let topic = broker.topic("t").config(config).create().expect("new");
+        let mut producer = topic.producer().expect("a producer");
+        for _ in 0..5 {
+            producer.send(Record::new(&[0; 15_000]).key("k").timestamp(timestamp)).expect("sent");
+        }
+        clock.advance(HOUR - MS);
+        assert_eq!(housekeep(&broker).records_compacted, 0, "{timestamp:?}");
+        drop((producer, topic));
+        close(broker);
+
+        clock.advance(MS);
+        let broker = builder_on(&fs).clock(clock).open().expect("opens");
+        let _topic = broker.topic("t").open().expect("opens");
+        assert_eq!(housekeep(&broker).records_compacted, 3, "{timestamp:?}");
     }
 }
 

@@ -1,0 +1,87 @@
+//! Opens what an earlier session left, so that it gets housekeeping although no client asks for it.
+//!
+//! Topics and committed offsets are opened lazily, which keeps opening a broker quick. The housekeeper sees only what is
+//! open, so its first pass opens every topic that has retention or compaction, and the offsets. They then stay open.
+
+use std::sync::{Arc, Weak};
+
+use crate::attachment::Attached;
+use crate::broker::Broker;
+use crate::config::Want;
+use crate::error::{Error, Result};
+use crate::group::Groups;
+use crate::group::offsets::OFFSETS_TOPIC;
+use crate::housekeeper::{Loader, has_cleanup};
+use crate::journal::Journal;
+use crate::registry::Registry;
+use crate::sync::{AtomicBool, Ordering};
+
+/// The housekeeper's access to a broker's topics and groups. It ends with the last `Broker` handle, so it never keeps the
+/// directory locked.
+struct BrokerLoader {
+    registry: Arc<Registry>,
+    groups: Arc<Groups>,
+    is_node: bool,
+    is_ended: AtomicBool,
+}
+
+impl Broker {
+    /// Schedules housekeeping for what the directory holds, if anything needs it.
+    pub(super) fn resume_housekeeping(&self, is_node: bool) {
+        let home = self.registry.home();
+        let has_topics = home.meta.topics().iter().any(|(_, entry)| has_cleanup(&entry.config));
+        if is_node || has_topics || Journal::exists(&self.registry, OFFSETS_TOPIC) {
+            let (registry, groups) = (Arc::clone(&self.registry), Arc::clone(&self.groups));
+            let loader = self.attached(|| BrokerLoader { registry, groups, is_node, is_ended: AtomicBool::new(false) });
+            let loader: Weak<BrokerLoader> = Arc::downgrade(&loader);
+            home.housekeeper.load_soon(loader);
+        }
+    }
+}
+
+impl BrokerLoader {
+    fn is_ended(&self) -> bool {
+        // Relaxed: it only shortens the wait in `wait_ended`, whose lock orders everything else.
+        self.is_ended.load(Ordering::Relaxed)
+    }
+}
+
+impl Loader for BrokerLoader {
+    /// A node is never done: it may become the group coordinator at any time, and must then open the offsets.
+    fn load(&self) -> Result<bool> {
+        let home = self.registry.home();
+        // A node cannot open partitions before it has taken its place in the cluster.
+        if self.is_node && !home.replication.get().is_some_and(|others| others.has_majority()) {
+            return Ok(false);
+        }
+        let mut failed = None;
+        for (name, entry) in home.meta.topics().into_iter().filter(|(_, entry)| has_cleanup(&entry.config)) {
+            if self.is_ended() {
+                break;
+            }
+            match self.registry.topic(&name, Want::Open, &entry.config) {
+                // It was deleted meanwhile.
+                Ok(_) | Err(Error::UnknownTopic { .. }) => {}
+                Err(error) => _ = failed.get_or_insert(error),
+            }
+        }
+        if self.is_ended() {
+            return Ok(true);
+        }
+        match self.groups.offsets_if_any() {
+            Ok(_) | Err(Error::NotCoordinator { .. }) => failed.map_or(Ok(!self.is_node), Err),
+            Err(error) => Err(failed.unwrap_or(error)),
+        }
+    }
+}
+
+impl Attached for BrokerLoader {
+    fn end(&self) {
+        // Relaxed: as in `is_ended`.
+        self.is_ended.store(true, Ordering::Relaxed);
+    }
+
+    fn wait_ended(&self) {
+        self.registry.home().housekeeper.stop_loading();
+    }
+}

@@ -1,0 +1,189 @@
+//! The broker's time of the append, for segments whose record timestamps cannot be used to age them (F-14).
+//!
+//! A record may have no timestamp (a negative one), or one far in the future, such as microseconds instead of
+//! milliseconds. By its timestamp the first would expire at once, and the second would block retention for ever. Both age
+//! from their append instead. Other segments have no entry here, and most logs have no file.
+//!
+//! Entries are keyed by offsets, not by files, so they stay valid when compaction or a repair rewrites segments. They are
+//! saved by the housekeeper and when the log closes. If a crash loses an entry, a later time takes its place: the start
+//! of the broker that finds the records. So such a segment is deleted late, not early.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+
+use crate::batch::BatchView;
+use crate::log::{Log, LogSpec};
+use crate::storage::segment::Segment;
+use crate::sync::plain::Mutex;
+use crate::types::{Offset, Timestamp};
+
+const FILE: &str = "append-times";
+const FILE_NEW: &str = "append-times.new";
+const FIRST_LINE: &str = "headwater append-times 1\n";
+
+/// A batch whose latest timestamp is more recent than this is not searched for records without one: they expire at most
+/// so much earlier than by their append.
+const RECENT_MS: i64 = 60_000;
+
+/// When the records of one segment were appended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Entry {
+    /// The offset up to which `last` is known to hold.
+    end: Offset,
+    /// The first append that needed an entry.
+    first: Timestamp,
+    /// The latest append.
+    last: Timestamp,
+}
+
+/// Entries by the base offset that their segment had.
+type Entries = BTreeMap<Offset, Entry>;
+
+/// The append times of one log.
+#[derive(Debug, Default)]
+pub(crate) struct AppendTimes {
+    /// Never held during I/O.
+    entries: Mutex<Entries>,
+    /// The end of the log when it was opened, and a time by which all of that had been appended.
+    inherited: Mutex<(Offset, Timestamp)>,
+    /// What the file holds. Held while the file is written.
+    saved: Mutex<Entries>,
+}
+
+impl AppendTimes {
+    /// Reads the file of a log that ends at `log_end`. A file that cannot be read counts as missing.
+    pub(crate) fn load(&self, spec: &LogSpec, log_end: Offset) {
+        let Some(saved) = spec.fs.read(&spec.dir.join(FILE)).ok().and_then(|bytes| parse(&bytes)) else { return };
+        // The offsets of a truncated log are assigned again, to records that these entries know nothing of.
+        *self.entries.lock() = up_to(&saved, log_end);
+        *self.saved.lock() = saved;
+    }
+
+    /// Records that the segment at `offsets.start` has been appended to, up to `offsets.end`, no later than `time`.
+    pub(crate) fn record(&self, offsets: Range<Offset>, time: Timestamp) {
+        let mut entries = self.entries.lock();
+        let entry = entries.entry(offsets.start).or_insert(Entry { end: offsets.end, first: time, last: time });
+        (entry.end, entry.last) = (entry.end.max(offsets.end), entry.last.max(time));
+    }
+
+    /// Returns the time of the first recorded append to the segment at `base`.
+    pub(crate) fn first(&self, base: Offset) -> Option<Timestamp> {
+        self.entries.lock().get(&base).map(|entry| entry.first)
+    }
+
+    /// Combines the entries of the segments that began within `offsets`.
+    fn within(&self, offsets: Range<Offset>) -> Option<Entry> {
+        let combine = |a: Entry, b: Entry| Entry { end: a.end.max(b.end), first: a.first, last: a.last.max(b.last) };
+        self.entries.lock().range(offsets).map(|(_, entry)| *entry).reduce(combine)
+    }
+}
+
+/// Returns whether a batch that is appended at `now` has to age from its append.
+pub(crate) fn needs_append_time(spec: &LogSpec, batch: &[u8], max_timestamp: Timestamp, now: Timestamp) -> bool {
+    // Of a compressed batch only the first timestamp can be seen.
+    let has_negative = |batch: BatchView<'_>| {
+        batch.header().base_timestamp.0 < 0
+            || batch.records().map_while(Result::ok).any(|record| record.timestamp.0 < 0)
+    };
+    !is_usable(spec, max_timestamp, now)
+        || max_timestamp.0 < now.0.saturating_sub(RECENT_MS) && BatchView::parse(batch).is_ok_and(has_negative)
+}
+
+fn is_usable(spec: &LogSpec, timestamp: Timestamp, now: Timestamp) -> bool {
+    (0..=now.0.saturating_add_unsigned(spec.settings.trusted_ahead_ms())).contains(&timestamp.0)
+}
+
+impl Log {
+    /// Returns the time from which a segment ages: its latest timestamp, or the time of its last append if it has records
+    /// without a timestamp or with one far in the future.
+    pub(crate) fn retention_time(&self, segment: &Segment, now: Timestamp) -> Timestamp {
+        let times = self.segments.append_times();
+        let offsets = segment.base_offset()..segment.end_offset();
+        let latest = segment.latest();
+        let entry = times.within(offsets.clone());
+        let usable = Some(latest).filter(|latest| is_usable(&self.spec, *latest, now));
+        let is_compacted = segment.compacted().is_some();
+        let appended = match entry {
+            // Compaction may have merged it with later segments that needed no entry.
+            Some(entry) if entry.end >= offsets.end || is_compacted && usable.is_some() => entry.last,
+            None if usable.is_some() => return latest,
+            // It has no records.
+            None if offsets.is_empty() || is_compacted && latest.0 == i64::MIN => return latest,
+            _ => {
+                let (inherited_end, started) = *times.inherited.lock();
+                let bound = if offsets.end <= inherited_end { started } else { self.spec.clock.now() };
+                times.record(offsets, bound);
+                entry.map_or(bound, |entry| entry.last.max(bound))
+            }
+        };
+        usable.map_or(appended, |latest| latest.max(appended))
+    }
+
+    /// Returns whether a segment may have batches without a timestamp, as transaction markers are.
+    pub(crate) fn has_append_time(&self, segment: &Segment) -> bool {
+        self.segments.append_times().within(segment.base_offset()..segment.end_offset()).is_some()
+    }
+
+    /// Notes that everything that the log held when it was opened is older than `started`, the start of the broker.
+    pub(crate) fn inherit_before(&self, started: Timestamp) {
+        *self.segments.append_times().inherited.lock() = (self.report.end_offset, started);
+    }
+
+    /// Writes the append times if they have changed. After a failure the next call tries again.
+    pub(crate) fn save_append_times(&self) {
+        let times = self.segments.append_times();
+        let mut saved = times.saved.lock();
+        let first = self.segments.base_of(self.start()).unwrap_or(0);
+        let durable = {
+            let mut entries = times.entries.lock();
+            entries.retain(|base, _| *base >= first);
+            // After a power cut, other records get the offsets that were not durable.
+            up_to(&entries, self.flush.durable())
+        };
+        if *saved != durable && self.write_append_times(&durable).is_ok() {
+            *saved = durable;
+        }
+    }
+
+    fn write_append_times(&self, entries: &Entries) -> io::Result<()> {
+        let LogSpec { fs, dir, .. } = &self.spec;
+        let check_owned =
+            || if self.segments.is_abandoned() { Err(io::Error::other("the log is closed")) } else { Ok(()) };
+        check_owned()?;
+        let new = dir.join(FILE_NEW);
+        let _ = fs.remove(&new);
+        let file = fs.create(&new)?;
+        file.write_at(print(entries).as_bytes(), 0)?;
+        file.sync_data()?;
+        check_owned()?;
+        fs.rename(&new, &dir.join(FILE))?;
+        fs.sync_dir(dir)
+    }
+}
+
+/// Returns what the entries say about offsets below `end`.
+fn up_to(entries: &Entries, end: Offset) -> Entries {
+    entries.range(..end).map(|(base, entry)| (*base, Entry { end: entry.end.min(end), ..*entry })).collect()
+}
+
+fn print(entries: &Entries) -> String {
+    let mut text = FIRST_LINE.to_string();
+    for (base, Entry { end, first, last }) in entries {
+        text += &format!("{base} {end} {} {}\n", first.0, last.0);
+    }
+    format!("{text}crc32 {:08x}\n", crc32fast::hash(text.as_bytes()))
+}
+
+fn parse(bytes: &[u8]) -> Option<Entries> {
+    let (body, crc) = std::str::from_utf8(bytes).ok()?.rsplit_once("crc32 ")?;
+    if crc != format!("{:08x}\n", crc32fast::hash(body.as_bytes())) {
+        return None;
+    }
+    let entry = |line: &str| {
+        let [base, end, first, last] = line.split(' ').collect::<Vec<_>>().try_into().ok()?;
+        let (first, last) = (Timestamp(first.parse().ok()?), Timestamp(last.parse().ok()?));
+        Some((base.parse().ok()?, Entry { end: end.parse().ok()?, first, last }))
+    };
+    body.strip_prefix(FIRST_LINE)?.lines().map(entry).collect()
+}

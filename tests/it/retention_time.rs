@@ -1,0 +1,245 @@
+//! Retention and time: timestamps that are missing or wrong, and deadlines that pass while no client does anything.
+
+use std::time::Duration;
+
+use headwater::fs::Simulated;
+use headwater::time::Clock;
+use headwater::{Broker, CleanupPolicy, Error, Record, Retention, Start, Timestamp, Topic};
+
+use crate::support::{SMALL, builder_on, close, directory, files, machine, segments, until, values};
+
+const HOUR: Duration = Duration::from_secs(3600);
+const DAY: Duration = Duration::from_secs(86_400);
+const MOMENT: Duration = Duration::from_millis(1);
+const START: Timestamp = Timestamp(1_700_000_000_000);
+/// No timestamp, a nonsensical one, and microseconds in place of milliseconds.
+const UNUSABLE: [i64; 3] = [-1, i64::MIN, START.0 * 1000];
+
+fn open(fs: &Simulated, clock: &Clock) -> Broker {
+    builder_on(fs).clock(clock.clone()).open().expect("a broker")
+}
+
+fn kept_for_a_day(broker: &Broker) -> Topic {
+    broker.topic("t").segment_bytes(SMALL).retention(Retention::forever().age(DAY)).open_or_create().expect("a topic")
+}
+
+fn send_at(topic: &Topic, timestamp: i64) {
+    topic.producer().expect("a producer").send(Record::new("v").timestamp(Timestamp(timestamp))).expect("sent");
+}
+
+/// Runs a pass and returns how many records are left.
+fn left(broker: &Broker) -> usize {
+    broker.housekeep().expect("kept");
+    values(&kept_for_a_day(broker)).len()
+}
+
+#[test]
+fn records_without_a_usable_timestamp_age_from_their_append_also_across_restarts() {
+    for (timestamp, restarts) in UNUSABLE.into_iter().flat_map(|timestamp| [(timestamp, false), (timestamp, true)]) {
+        let (fs, clock) = (machine(), Clock::manual(START));
+        let pass = |broker: Broker, time| {
+            if !restarts {
+                clock.advance(time);
+                return broker;
+            }
+            close(broker);
+            clock.advance(time);
+            open(&fs, &clock)
+        };
+        let broker = open(&fs, &clock);
+        send_at(&kept_for_a_day(&broker), timestamp);
+        let broker = pass(broker, HOUR);
+        // The bad timestamp must not hide this later record of the same segment.
+        send_at(&kept_for_a_day(&broker), clock.now().0);
+        assert_eq!(segments(&fs, &kept_for_a_day(&broker)).len(), 1, "{timestamp} rolled the segment");
+        let broker = pass(broker, DAY);
+        assert_eq!(left(&broker), 2, "{timestamp}, restarts: {restarts}");
+        let broker = pass(broker, MOMENT);
+        assert_eq!(left(&broker), 0, "{timestamp}, restarts: {restarts}");
+    }
+}
+
+#[test]
+fn a_record_without_a_timestamp_does_not_expire_with_an_old_one_in_its_batch() {
+    let clock = Clock::manual(START);
+    let broker = open(&machine(), &clock);
+    let records = [1, -1].map(|timestamp| Record::new("v").timestamp(Timestamp(timestamp)));
+    kept_for_a_day(&broker).producer().expect("a producer").send_batch(&records).expect("sent");
+    assert_eq!(left(&broker), 2);
+    clock.advance(DAY + MOMENT);
+    assert_eq!(left(&broker), 0);
+    // Imported records still age by their own timestamps.
+    send_at(&kept_for_a_day(&broker), 1);
+    assert_eq!(left(&broker), 0);
+}
+
+#[test]
+fn an_append_time_lost_in_a_crash_is_replaced_by_the_next_start_once() {
+    for timestamp in UNUSABLE {
+        let (fs, clock) = (machine(), Clock::manual(START));
+        let broker = open(&fs, &clock);
+        send_at(&kept_for_a_day(&broker), timestamp);
+        let fs = fs.crash(0);
+        clock.advance(HOUR);
+        let broker = open(&fs, &clock);
+        clock.advance(DAY);
+        assert_eq!(left(&broker), 1, "{timestamp}");
+        clock.advance(MOMENT);
+        assert_eq!(left(&open(&fs.crash(0), &clock)), 0, "{timestamp}");
+    }
+}
+
+/// F-14. The checksum is from Python's `zlib.crc32`.
+#[test]
+fn the_file_of_append_times_has_its_documented_bytes_and_a_corrupt_one_deletes_nothing_early() {
+    let (fs, clock) = (machine(), Clock::manual(START));
+    let broker = open(&fs, &clock);
+    let topic = kept_for_a_day(&broker);
+    send_at(&topic, -1);
+    clock.advance(MOMENT);
+    send_at(&topic, -1);
+    close(broker);
+    let path = files(&fs, &topic, "append-times").remove(0);
+    let golden = "headwater append-times 1\n0 2 1700000000000 1700000000001\ncrc32 9e857ecb\n";
+    assert_eq!(fs.read_file(&path).expect("there"), golden.as_bytes());
+    fs.corrupt(&path, |bytes| bytes[43] = b'0').expect("there");
+    assert_eq!(left(&open(&fs, &clock)), 2);
+}
+
+#[test]
+fn a_future_timestamp_within_the_topics_limit_decides_the_age() {
+    let clock = Clock::manual(START);
+    let broker = open(&machine(), &clock);
+    let topic = kept_for_a_day(&broker);
+    topic.alter(|config| config.timestamp_after_max = Some(10 * DAY)).expect("altered");
+    send_at(&topic, START.0 + 5 * 86_400_000);
+    for (time, records) in [(2 * DAY, 1), (4 * DAY, 1), (MOMENT, 0)] {
+        clock.advance(time);
+        assert_eq!(left(&broker), records);
+    }
+}
+
+#[test]
+fn segments_without_timestamps_roll_by_the_time_of_their_first_append() {
+    let (fs, clock) = (machine(), Clock::manual(START));
+    let broker = open(&fs, &clock);
+    send_at(&broker.topic("t").segment_bytes(SMALL).segment_age(HOUR).create().expect("new"), -1);
+    close(broker);
+    clock.advance(HOUR - MOMENT);
+    let topic = open(&fs, &clock).topic("t").open().expect("there");
+    for count in [1, 2] {
+        send_at(&topic, -1);
+        assert_eq!(segments(&fs, &topic).len(), count);
+        clock.advance(MOMENT);
+    }
+}
+
+#[test]
+fn the_budget_orders_segments_without_timestamps_by_their_append() {
+    let clock = Clock::manual(START);
+    let broker = builder_on(&machine()).clock(clock.clone()).disk_budget(7 * SMALL).open().expect("a broker");
+    let [old, new] = [("old", START), ("new", Timestamp(-1))].map(|(name, timestamp)| {
+        let topic = broker.topic(name).segment_bytes(SMALL).retention(Retention::bytes(1 << 40)).create().expect("new");
+        let mut producer = topic.producer().expect("a producer");
+        for _ in 0..3 {
+            producer.send(Record::new(&[0; 50_000]).timestamp(timestamp)).expect("sent");
+        }
+        clock.advance(HOUR);
+        topic
+    });
+    broker.housekeep().expect("kept");
+    assert_eq!([old, new].map(|topic| topic.offsets(0).expect("there").start), [1, 0]);
+}
+
+/// The limits are inclusive and -1 is exempt, as in Kafka's `LogValidator`.
+#[test]
+fn every_producer_enforces_the_timestamp_limits() {
+    let broker = open(&machine(), &Clock::manual(START));
+    let topic = broker.topic("t").segment_bytes(SMALL).timestamp_after_max(MOMENT).create().expect("new");
+    topic.alter(|config| config.timestamp_difference_max = Some(2 * MOMENT)).expect("altered");
+    let mut producer = topic.producer().expect("a producer");
+    let mut idempotent = topic.producer_builder().build_idempotent("loader").expect("a producer");
+    let cases = [(START.0 - 2, true), (START.0 + 1, true), (-1, true), (START.0 - 3, false), (START.0 + 2, false)];
+    for (number, (timestamp, is_allowed)) in (0..).zip(cases.into_iter().chain([(i64::MIN, false)])) {
+        let record = || Record::new("v").timestamp(Timestamp(timestamp));
+        let end = topic.offsets(0).expect("there").end;
+        let errors = [
+            producer.send_if_next_offset(0, end, record()).err().map(|refused| *refused.error),
+            producer.send(record()).err().map(|refused| *refused.error),
+            producer.send_nowait(record()).err().map(|refused| *refused.error),
+            producer.send_batch(&[Record::new("v"), record()]).err().map(|refused| *refused.error),
+            idempotent.send(number, record()).err().map(|refused| *refused.error),
+        ];
+        for error in errors {
+            let expected = (!is_allowed).then_some("invalid_timestamp");
+            assert_eq!(error.as_ref().map(Error::kind), expected, "{timestamp}");
+        }
+        assert_eq!(topic.offsets(0).expect("there").end > end, is_allowed);
+    }
+}
+
+#[test]
+fn the_active_segment_of_a_compacted_topic_is_rolled_at_the_maximum_lag() {
+    let clock = Clock::manual(START);
+    let broker = open(&machine(), &clock);
+    for (name, policy) in [("compacted", CleanupPolicy::Compact), ("other", CleanupPolicy::Delete)] {
+        let topic = broker.topic(name).segment_bytes(SMALL).cleanup_policy(policy).retention(Retention::bytes(1 << 40));
+        let mut producer = topic.max_compaction_lag(HOUR).create().expect("new").producer().expect("a producer");
+        producer.send_batch(&[Record::new("private").key("ann"), Record::new("public").key("ann")]).expect("sent");
+    }
+    clock.advance(HOUR - MOMENT);
+    assert_eq!(broker.housekeep().expect("kept").segments_rolled, 0);
+    clock.advance(MOMENT);
+    assert_eq!(broker.housekeep().expect("kept").segments_rolled, 1);
+    assert_eq!(values(&broker.topic("compacted").open().expect("there")), ["public"]);
+}
+
+#[test]
+fn a_short_compaction_lag_is_met_before_the_housekeeping_interval_ends() {
+    let (dir, clock) = (directory(), Clock::manual(START));
+    // The interval is longer than the test waits.
+    let builder = Broker::builder().data_dir(dir.path()).housekeeping_interval(Duration::from_secs(61));
+    let broker = builder.clock(clock.clone()).open().expect("a broker");
+    let topic = broker.topic("t").segment_bytes(SMALL).cleanup_policy(CleanupPolicy::Compact).create().expect("new");
+    let records = [Record::new("private").key("ann"), Record::new("public").key("ann")];
+    topic.producer().expect("a producer").send_batch(&records).expect("sent");
+    topic.alter(|config| config.max_compaction_lag = Some(MOMENT)).expect("altered");
+    clock.advance(HOUR);
+    until("the old value is compacted", || values(&topic) == ["public"]);
+}
+
+#[test]
+fn after_a_restart_a_pass_serves_topics_and_offsets_that_nobody_has_opened() {
+    let (fs, clock) = (machine(), Clock::manual(START));
+    let broker = open(&fs, &clock);
+    send_at(&kept_for_a_day(&broker), START.0);
+    let keyed =
+        broker.topic("keyed").segment_bytes(SMALL).cleanup_policy(CleanupPolicy::Compact).create().expect("new");
+    keyed
+        .producer()
+        .expect("a producer")
+        .send_batch(&["1", "2"].map(|value| Record::new(value).key("k")))
+        .expect("sent");
+    let mut consumer = broker.consumer("g", Start::Earliest).topics(["keyed"]).build().expect("a consumer");
+    consumer.poll(Duration::ZERO).expect("a poll").expect("records").commit().expect("committed");
+    drop(consumer);
+    close(broker);
+    clock.advance(30 * DAY);
+    let kept = open(&fs, &clock).housekeep().expect("kept");
+    assert_eq!((kept.segments_deleted, kept.records_compacted, kept.offsets_expired), (1, 1, 1));
+}
+
+#[test]
+fn after_a_restart_retention_resumes_without_any_call() {
+    let (dir, clock) = (directory(), Clock::manual(START));
+    let builder = Broker::builder().data_dir(dir.path()).clock(clock.clone());
+    let broker = builder.clone().open().expect("a broker");
+    let topic = kept_for_a_day(&broker);
+    send_at(&topic, START.0);
+    let segment = dir.path().join(format!("topics/{}-0/{:020}.log", topic.id(), 0));
+    close(broker);
+    assert!(segment.exists());
+    clock.advance(2 * DAY);
+    let _broker = builder.housekeeping_interval(MOMENT).open().expect("a broker");
+    until("the expired segment is deleted", || !segment.exists());
+}
