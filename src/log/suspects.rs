@@ -49,6 +49,12 @@ impl Suspects {
         self.all.lock().get(&suspect) == Some(&Outlook::Awaited)
     }
 
+    /// Returns the partitions that have a segment whose repair is overdue.
+    pub(crate) fn overdue(&self) -> Vec<(TopicId, PartitionId)> {
+        let all = self.all.lock();
+        all.iter().filter(|(_, outlook)| **outlook == Outlook::Overdue).map(|(suspect, _)| suspect.place).collect()
+    }
+
     /// Waits for it as a thread; whether that has ended in time.
     pub(crate) fn wait(&self, suspect: Suspect, deadline: Deadline) -> bool {
         self.news.wait(deadline, || (!self.is_awaited(suspect)).then_some(())).is_some()

@@ -215,6 +215,9 @@ fn a_node_without_space_waits_for_it_and_the_others_do_not() {
     sent(&orders, 0..200);
     assert!(status(&nodes[leader]).is_short_of_space, "it has written 200 records into nothing");
     assert!(!status(node).is_short_of_space);
+    let is_in_sync =
+        |status: ClusterStatus| status.shards.iter().any(|shard| shard.in_sync.contains(&(leader as u64 + 1)));
+    until("it to be out of sync in every shard", || !is_in_sync(status(node)));
     assert_eq!(numbers(node, "orders", 200).len(), 200);
     disks[leader].set_capacity(u64::MAX);
     assert_eq!(numbers(&nodes[leader], "orders", 200), (0..200).collect::<Vec<_>>());

@@ -419,3 +419,27 @@ fn a_node_whose_sync_fails_takes_no_part_until_it_is_opened_again() {
     drop(nodes.remove(1));
     Reader::new(&machines.open(1)).read_to(3);
 }
+
+#[test]
+fn a_node_whose_background_fsync_fails_stops_leading_without_a_further_send() {
+    let machines = Machines::new();
+    let nodes = machines.open_all(3);
+    let topic = nodes[0].topic("orders").flush_interval(Duration::from_millis(300)).create().expect("made");
+    let leader = status(&nodes[0]).leader_of(&topic, 0).expect("a leader");
+    let at = nodes.iter().position(|node| status(node).node == Some(leader)).expect("a member");
+    topic.producer().expect("a producer").send(Record::new("first")).expect("sent");
+    until("the leader to have it", || nodes[at].topic("orders").open().is_ok_and(|its| its.metrics()[0].log_end == 1));
+    machines.disks[at].on_operation(|disk, operation| {
+        if operation.kind == OpKind::SyncData
+            && operation.path.extension() == Some("log".as_ref())
+            && operation.path.starts_with("/data/topics")
+        {
+            disk.fail(Fault::once(FaultKind::Eio).only(OpKind::SyncData));
+        }
+    });
+    topic.producer().expect("a producer").send(Record::new("second")).expect("sent");
+    let other = &nodes[(at + 1) % 3];
+    until("another leader", || status(other).leader_of(&topic, 0).is_some_and(|now| now != leader));
+    until("it to be out of sync", || status(other).shards.iter().all(|shard| !shard.in_sync.contains(&leader)));
+    assert!(status(&nodes[at]).failure.is_some_and(|failure| failure.contains("orders")));
+}

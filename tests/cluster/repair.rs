@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::fs::{Fs, Simulated};
 use headwater::time::Clock;
 use headwater::{
@@ -224,6 +225,36 @@ fn while_nobody_can_help_readers_are_told_and_then_they_go_on() {
     three.open(1, |cluster| cluster);
     until_repaired(&mut alerts);
     assert_eq!(read(&mut reader, RECORDS), Vec::from_iter(20..RECORDS));
+}
+
+#[test]
+fn a_leader_that_cannot_repair_a_segment_is_out_of_sync_and_hands_over() {
+    let mut three = Three::new(CleanupPolicy::Delete);
+    let preferred = |three: &Three| {
+        let status = status(three.node(0));
+        let leader = status.leader_of(&three.orders(0), 0)?;
+        status.shards.iter().all(|shard| shard.leader == shard.preferred.first().copied()).then_some(leader)
+    };
+    let mut leader = None;
+    until("the preferred leaders", || {
+        leader = preferred(&three);
+        leader.is_some()
+    });
+    let at = (0..3).find(|at| status(three.node(*at)).node == leader).expect("a member");
+    three.open(at, impatient);
+    let (other, orders) = (three.node((at + 1) % 3), three.orders((at + 1) % 3));
+    until("it to lead again", || status(other).leader_of(&orders, 0) == leader);
+    // A repair has to create a file.
+    three.disks[at].fail(Fault::forever(FaultKind::Eio).only(OpKind::Create));
+    three.flip(at, &value(20));
+    let mut reader = three.reader(at);
+    read(&mut reader, 20);
+    assert!(matches!(reader.poll(PATIENCE).map(drop), Err(Error::Damaged(_))));
+    let in_sync = || status(other).shards.iter().filter(|shard| shard.in_sync.len() == 3).count();
+    until("another leader", || status(other).leader_of(&orders, 0).is_some_and(|now| Some(now) != leader));
+    until("it to be out of sync in that shard alone", || in_sync() == 1);
+    three.disks[at].heal();
+    until("it to be back", || in_sync() == 2 && status(other).leader_of(&orders, 0) == leader);
 }
 
 #[test]

@@ -100,8 +100,10 @@ pub(crate) async fn move_leader(node: &Node, is_calm: bool) {
         let wanted = node.shard(0).ledger.voters_for(shard);
         let heirs = match wanted.iter().position(|id| node.is(*id)) {
             _ if !is_fit || !node.is_complete(shard) => heirs(node, shard),
+            // Only to an in-sync replica: if all have such a segment, leadership must not go round in circles.
+            _ if node.has_unrepaired_segment(shard) => node.in_sync(shard),
             None => wanted,
-            Some(1..) if is_calm => vec![wanted[0]],
+            Some(1..) if is_calm && node.in_sync(shard).contains(&wanted[0]) => vec![wanted[0]],
             Some(_) => continue,
         };
         if hand_over(node, shard, &heirs).await {

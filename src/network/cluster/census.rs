@@ -54,8 +54,8 @@ async fn ask_all(node: &Arc<Node>) -> Vec<(NodeId, Applied)> {
 impl Node {
     /// How far the shards are that this node serves, if it is the one that is meant.
     pub(crate) fn applied(&self, id: NodeId) -> Applied {
-        let takes_part = self.is(id) && self.failure().is_none();
-        let served = self.shard_ids().filter(|shard| takes_part && self.is_complete(*shard));
+        let takes_part = self.is(id) && self.failure().is_none() && self.ended().is_none();
+        let served = self.shard_ids().filter(|shard| takes_part && self.can_serve(*shard));
         served.map(|shard| (shard, self.shard(shard).ledger.applied().index())).collect()
     }
 

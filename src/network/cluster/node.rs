@@ -15,6 +15,7 @@ use tokio::time::{sleep, timeout};
 use crate::broker::Broker;
 use crate::error::{Error, Result};
 use crate::group::Groups;
+use crate::log::fence::Fence;
 use crate::network::cluster::identity::Identity;
 use crate::network::cluster::link::Links;
 use crate::network::cluster::node_files::check_checkpoint;
@@ -330,9 +331,19 @@ impl Node {
             Err(failure) => Some(failure.to_string()),
         };
         let failure = self.rafts().iter().find_map(failure);
-        let failure = failure.or_else(|| self.taken_up.get()?.wal.failure().map(|error| error.to_string()))?;
+        let failure = failure.or_else(|| self.taken_up.get()?.wal.failure().map(|error| error.to_string()));
+        let failure = failure.or_else(|| self.failed_partition().map(|error| error.to_string()))?;
         let cause = io::Error::other(format!("a replica has failed ({failure}); check the disk and restart the node"));
         Some(Error::io("replicate into", &self.registry.home().dir, cause))
+    }
+
+    /// Returns the error of a partition whose write or fsync has failed. A background fsync fails outside any Raft entry, so
+    /// the replica would not notice before the next append.
+    fn failed_partition(&self) -> Option<Error> {
+        self.registry.home().housekeeper.open().iter().find_map(|partition| {
+            let fence = partition.log().fence().filter(|fence| matches!(fence, Fence::Failed { .. }))?;
+            Some(fence.error(partition.name()))
+        })
     }
 
     /// Why it takes part no more, if so.

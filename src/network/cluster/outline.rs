@@ -8,6 +8,7 @@ use crate::network::cluster::request::{Outline, Replica, Request, TRY};
 use crate::network::cluster::routes::Known;
 use crate::network::cluster::shard::Shard;
 use crate::network::peer::Lane;
+use crate::network::raft::placement::shard_of;
 use crate::network::raft::{NodeId, ShardId};
 
 impl Node {
@@ -51,6 +52,19 @@ impl Node {
     /// Whether this node serves a shard's records, and lacks none of those that it has applied.
     pub(crate) fn is_complete(&self, shard: ShardId) -> bool {
         !self.proposals().line(shard).is_remote() && self.shard(shard).ledger.is_complete()
+    }
+
+    /// Whether this node can serve reads and writes of every partition of a shard. Only then does it count as in sync.
+    pub(crate) fn can_serve(&self, shard: ShardId) -> bool {
+        self.is_complete(shard) && !self.is_short_of_space() && !self.has_unrepaired_segment(shard)
+    }
+
+    /// Whether a partition of the shard has a corrupt segment here that could not be repaired in time.
+    pub(crate) fn has_unrepaired_segment(&self, shard: ShardId) -> bool {
+        let home = self.registry().home();
+        home.workers.suspects.overdue().into_iter().any(|place| {
+            home.meta.name_of(place.0).is_some_and(|name| shard_of(name.as_str(), place, self.rafts().len()) == shard)
+        })
     }
 
     /// Goes by what others say of a shard, or by the replica here again.

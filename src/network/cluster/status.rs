@@ -70,7 +70,8 @@ pub struct ShardStatus {
     /// The last that each of the others has, by their ids. Only the leader knows: elsewhere there is nothing.
     pub reached: BTreeMap<u64, u64>,
     /// Those that answer this node, have the records, and have done all that was decided a second before they were asked.
-    /// They are asked once a second. A voter that is missing here is down, cut off, or catching up.
+    /// They are asked once a second. A voter that is missing here is down, cut off or catching up, has a full disk,
+    /// or has a corrupt segment that it could not repair.
     pub in_sync: Vec<u64>,
 }
 
