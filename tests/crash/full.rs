@@ -92,7 +92,7 @@ fn values(topic: &Topic) -> Vec<Vec<u8>> {
 
 #[test]
 fn recovery_takes_no_space_and_works_on_a_full_disk() {
-    for allocation in [Allocation::Sparse, Allocation::Dense] {
+    for allocation in [Allocation::Sparse, Allocation::CopyOnWrite] {
         let fs = Simulated::new(1).without_write_back().with_allocation(allocation);
         let broker = image::open(&fs).expect("a broker");
         let topic = broker.topic("t").partitions(2).segment_bytes(128 << 10).create().expect("a topic");

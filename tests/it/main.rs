@@ -14,6 +14,8 @@ mod damage;
 mod fault;
 mod group;
 mod group_admin;
+#[cfg(target_os = "linux")]
+mod host;
 mod idempotence;
 mod keyed;
 mod memory;

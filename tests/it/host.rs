@@ -1,0 +1,48 @@
+//! What the host process may do around an open broker: change its working directory and spawn programs.
+
+use std::process::Command;
+
+use headwater::{Broker, Record};
+
+use crate::support::{close, directory, numbered, open_dir, small_topic, values};
+
+#[test]
+fn a_relative_data_directory_survives_a_change_of_the_working_directory() {
+    // The working directory belongs to the whole process, so the test runs again in a process of its own.
+    const IS_HOST: &str = "HEADWATER_TEST_CHDIR";
+    let large = "x".repeat(10_000);
+    if std::env::var_os(IS_HOST).is_some() {
+        let broker = Broker::open("data").expect("a broker");
+        let mut producer = small_topic(&broker, "before").producer().expect("a producer");
+        small_topic(&broker, "deleted");
+        std::env::set_current_dir("elsewhere").expect("a directory");
+        (0..10).for_each(|_| _ = producer.send(Record::new(&large)).expect("the segment rolls"));
+        small_topic(&broker, "after").producer().expect("a producer").send(Record::new("v0")).expect("sent");
+        broker.delete_topic("deleted").expect("deleted");
+        return close(broker);
+    }
+    let dir = directory();
+    std::fs::create_dir(dir.path().join("elsewhere")).expect("a directory");
+    let mut host = Command::new(std::env::current_exe().expect("this test program"));
+    let output = host.arg("host::a_relative_data").env(IS_HOST, "1").current_dir(&dir).output().expect("it starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+    assert_eq!(std::fs::read_dir(dir.path().join("elsewhere")).expect("a directory").count(), 0);
+    let broker = open_dir(&dir.path().join("data"));
+    assert_eq!(broker.topics().iter().map(|name| name.as_str()).collect::<Vec<_>>(), ["after", "before"]);
+    assert!(values(&small_topic(&broker, "before")) == vec![large; 10]);
+    assert_eq!(values(&small_topic(&broker, "after")), numbered(0..1));
+}
+
+#[test]
+fn a_spawned_program_inherits_no_file_of_the_broker() {
+    let dir = directory();
+    let broker = open_dir(dir.path());
+    small_topic(&broker, "t").producer().expect("a producer").send(Record::new("v0")).expect("sent");
+    let name = dir.path().file_name().expect("a name").to_string_lossy();
+    let has_files = |process: &str| {
+        let listing = Command::new("ls").args(["-l", &format!("/proc/{process}/fd/")]).output().expect("ls runs");
+        String::from_utf8_lossy(&listing.stdout).contains(&*name)
+    };
+    assert!(has_files(&std::process::id().to_string()));
+    assert!(!has_files("self"));
+}
