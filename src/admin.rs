@@ -212,6 +212,9 @@ impl Broker {
         })?;
         offsets.keep_short();
         offsets.journal().sync_to(removed.end)?;
+        if places.is_none() {
+            groups.delete_stored(group)?;
+        }
         // Only now: what a queue has done is not to be forgotten while a power cut may bring its offsets back.
         if let Some(queues) = table_if_any(self, group)? {
             let end = groups.while_empty(group, || queues.begin_anew(group, &meant))?;

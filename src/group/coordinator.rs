@@ -22,7 +22,7 @@ use std::time::Duration;
 use crate::config::Assignor;
 use crate::error::{Error, Result};
 use crate::group::assignor::{Claim, assign};
-use crate::group::member::{JoinSpec, Lateness, Member, MemberId, Presence};
+use crate::group::member::{JoinSpec, Lateness, Member, MemberId, MemberSnapshot, Presence};
 use crate::group::topics::{TopicIdPartition, Topics};
 use crate::types::TopicId;
 
@@ -35,6 +35,10 @@ pub(crate) struct Coordinator {
     generation: u32,
     /// Rises whenever somebody may have something new to hear.
     version: u64,
+    /// The next generation is higher than this one, which an earlier coordinator may have reached.
+    generation_floor: u32,
+    /// Counts the polls that changed a member.
+    member_changes: u64,
     /// Those who are here, and static ones whose places are kept.
     members: BTreeMap<MemberId, Member>,
     /// Static names.
@@ -113,6 +117,7 @@ const STALLED: &str = "it had not polled for longer than max.poll.interval.ms";
 const HELD_ON: &str = "it had not given up its revoked partitions within the rebalance timeout";
 const REPLACED: &str = "another consumer took its static name";
 const REFUSED: &str = "its atomic batch was refused, as for a partition that it has lost; its next poll joins anew";
+const NOT_RESUMED: &str = "it did not return in time after a restart or a change of coordinator";
 const LEFT: &str = "it left";
 const UNKNOWN: &str = "it is not known here";
 /// Why a member is none any more whose group another host coordinates by now.
@@ -132,6 +137,8 @@ impl Coordinator {
             topics: Topics::default(),
             generation: 0,
             version: 0,
+            generation_floor: 0,
+            member_changes: 0,
             members: BTreeMap::new(),
             names: BTreeMap::new(),
             owners: BTreeMap::new(),
@@ -144,6 +151,51 @@ impl Coordinator {
     /// Has the generations count on from here: the group had others elsewhere, perhaps.
     pub(crate) fn begin_at(&mut self, generation: u32) {
         self.generation = generation;
+    }
+
+    /// Restores stored members, each with its lease, into a group that has none. The generation stays as it was stored,
+    /// unless the assignment has to change because members or topics are gone.
+    pub(crate) fn restore(
+        &mut self,
+        now: Duration,
+        generation: u32,
+        members: Vec<(MemberId, MemberSnapshot, Duration)>,
+        topics: &Topics,
+    ) {
+        self.generation_floor = std::mem::replace(&mut self.generation, generation);
+        let mut targeted = BTreeSet::new();
+        for (id, mut snapshot, lease) in members {
+            // Conflicts arise only if corrupt records of the store were skipped.
+            snapshot.owned.retain(|partition| *self.owners.entry(*partition).or_insert(id) == id);
+            snapshot.target.retain(|partition| targeted.insert(*partition));
+            self.names.extend(snapshot.spec.instance.clone().map(|name| (name, id)));
+            self.members.insert(id, Member::restore(now, snapshot, lease));
+            self.next_id = self.next_id.max(id.0.saturating_add(1));
+        }
+        self.topics.clone_from(topics);
+        self.share_out(now);
+    }
+
+    /// Ends the lease of a restored member. Returns everything that it owns and that it was told to release.
+    ///
+    /// # Errors
+    /// [`Error::Evicted`] if the lease has run out.
+    pub(crate) fn resume(&mut self, now: Duration, id: MemberId) -> Result<Heartbeat> {
+        let member = self.here(id)?;
+        (member.lease_ends, member.presence) = (None, Presence::Here { last_poll: now });
+        let (deadline, MemberSnapshot { generation, owned, revoking, .. }) = (member.deadline().0, member.snapshot());
+        self.tick_at = self.tick_at.min(deadline);
+        Ok(Heartbeat { generation, assigned: Vec::from_iter(owned), revoke: Vec::from_iter(revoking) })
+    }
+
+    /// Returns the members, present or away.
+    pub(crate) fn all_members(&self) -> impl Iterator<Item = (MemberId, &Member)> {
+        self.members.iter().map(|(id, member)| (*id, member))
+    }
+
+    /// Returns a number that rises whenever the state to be stored may have changed. A plain heartbeat leaves it alone.
+    pub(crate) fn revision(&self) -> u64 {
+        self.version + self.member_changes
     }
 
     /// Evicts everybody: the group goes on elsewhere.
@@ -211,9 +263,10 @@ impl Coordinator {
             return Ok(Heartbeat { generation: member.generation, ..Heartbeat::default() });
         }
         member.heard = Some(version);
-        let revoke = member.tell();
+        let (revoke, before) = (member.tell(), member.generation);
         let assigned = self.grant(id);
         let generation = self.members[&id].generation;
+        self.member_changes += u64::from(generation != before || !assigned.is_empty() || !revoke.is_empty());
         Ok(Heartbeat { generation, assigned, revoke })
     }
 
@@ -332,6 +385,7 @@ impl Coordinator {
             let reason = match lateness {
                 Lateness::Poll => STALLED,
                 Lateness::Release => HELD_ON,
+                Lateness::Lease => NOT_RESUMED,
                 Lateness::Away => LEFT,
             };
             self.remove(member, reason);
@@ -528,7 +582,7 @@ impl Coordinator {
     }
 
     fn next_generation(&mut self) {
-        self.generation += 1;
+        self.generation = self.generation.max(self.generation_floor) + 1;
         self.version += 1;
     }
 

@@ -13,6 +13,8 @@ use crate::error::{Error, Result};
 use crate::group::coordinator::{Coordinator, Evicted, GroupDescription, Heartbeat};
 use crate::group::member::{JoinSpec, MemberId};
 use crate::group::offsets::{Commit, Note, Offsets};
+use crate::group::store::MembershipStore;
+use crate::group::stored::{Owner, Ownership};
 use crate::group::topics::{TopicIdPartition, TopicShape, Topics};
 use crate::log::worker::Worker;
 use crate::meta::Entry;
@@ -45,6 +47,7 @@ pub(crate) fn timer() -> Timer {
 pub(crate) struct LiveGroup {
     name: String,
     offsets: Arc<Offsets>,
+    store: Arc<MembershipStore>,
     registry: Arc<Registry>,
     timer: Arc<Timer>,
     /// Rises with whatever may concern another member. Stored under `state` only.
@@ -69,6 +72,10 @@ struct State {
     timer_due: Option<Duration>,
     /// Those of whom nobody was told yet.
     evicted: Vec<Evicted>,
+    /// The seat numbers of a cluster's in-process members.
+    seats: BTreeMap<MemberId, u64>,
+    /// The coordinator's revision when the group was last stored.
+    saved: Option<u64>,
 }
 
 impl LiveGroup {
@@ -77,6 +84,7 @@ impl LiveGroup {
         name: &str,
         generation: u32,
         offsets: Arc<Offsets>,
+        store: Arc<MembershipStore>,
         registry: Arc<Registry>,
         timer: Arc<Timer>,
     ) -> Self {
@@ -90,10 +98,13 @@ impl LiveGroup {
             topics_version: None,
             timer_due: None,
             evicted: Vec::new(),
+            seats: BTreeMap::new(),
+            saved: None,
         };
         Self {
             name: name.into(),
             offsets,
+            store,
             registry,
             timer,
             version: AtomicU64::new(0),
@@ -129,6 +140,66 @@ impl LiveGroup {
             join(&mut state.coordinator, now, &state.topics)
         })?;
         Ok(Arc::new(Membership { group: Arc::clone(self), id }))
+    }
+
+    /// Restores the stored members to which `lease` gives one. Returns the seat number, if any, and the handle of each
+    /// member that is not away.
+    pub(crate) fn restore(
+        self: &Arc<Self>,
+        stored: Ownership,
+        mut lease: impl FnMut(MemberId, &Owner) -> Option<Duration>,
+    ) -> Vec<(Option<u64>, Arc<Membership>)> {
+        let (mut members, mut handles) = (Vec::new(), Vec::new());
+        self.with(|state, now| {
+            for (id, owner) in stored.members {
+                let Some(lease) = lease(id, &owner) else { continue };
+                state.seats.extend(owner.seat.map(|seat| (id, seat)));
+                if !owner.member.is_away {
+                    handles.push((owner.seat, Arc::new(Membership { group: Arc::clone(self), id })));
+                }
+                members.push((id, owner.member, lease));
+            }
+            self.topics(state, now);
+            state.coordinator.restore(now, stored.generation, members, &state.topics);
+        });
+        handles
+    }
+
+    /// Returns the store of the term in which the group was created.
+    #[cfg(feature = "network")]
+    pub(crate) fn store(&self) -> &MembershipStore {
+        &self.store
+    }
+
+    /// Saves the group and waits until its state is durable.
+    ///
+    /// # Errors
+    /// As [`save`](Self::save) and [`MembershipStore::until_durable`].
+    #[cfg(feature = "network")]
+    pub(crate) async fn persist(&self) -> Result<()> {
+        self.save()?;
+        self.store.until_durable(self.store.end_of(&self.name)).await
+    }
+
+    /// Stores the members that can outlive this coordinator, if anything has changed. Does not wait for the disk.
+    ///
+    /// Dropping a [`Membership`] stores nothing, because all of them are dropped when the broker closes.
+    ///
+    /// # Errors
+    /// As [`MembershipStore::update`].
+    pub(crate) fn save(&self) -> Result<()> {
+        let State { coordinator, seats, saved, .. } = &mut *self.state.lock();
+        if *saved == Some(coordinator.revision()) {
+            return self.store.check_open();
+        }
+        seats.retain(|id, _| coordinator.is_here(*id));
+        let members = coordinator.all_members().filter(|(id, member)| member.spec.is_guest || seats.contains_key(id));
+        let members =
+            members.map(|(id, member)| (id, Owner { seat: seats.get(&id).copied(), member: member.snapshot() }));
+        let ownership = Ownership { generation: coordinator.generation(), members: members.collect() };
+        self.store.put_ownership(&self.name, ownership)?;
+        *saved = Some(coordinator.revision());
+        Ok(())
     }
 
     /// Has all members know that the group goes on elsewhere.
@@ -185,6 +256,16 @@ impl LiveGroup {
     /// Does something with the group, evicts who is late, and tells the others if it concerns them. In this order:
     /// whoever comes late, and before anybody has noticed, is not.
     fn with<R>(&self, act: impl FnOnce(&mut State, Duration) -> R) -> R {
+        let (result, has_evicted) = self.with_unsaved(act);
+        if has_evicted {
+            // If this fails, a restart restores the evicted members and their timeouts evict them again.
+            let _ = self.save();
+        }
+        result
+    }
+
+    /// As [`with`](Self::with), but never stores anything. Also returns whether a member was evicted.
+    fn with_unsaved<R>(&self, act: impl FnOnce(&mut State, Duration) -> R) -> (R, bool) {
         let now = self.now();
         let (result, is_news, evicted) = {
             let mut state = self.state.lock();
@@ -204,11 +285,12 @@ impl LiveGroup {
         if is_news {
             self.news.notify_all();
         }
+        let has_evicted = !evicted.is_empty();
         for Evicted { member, reason } in evicted {
             let (group, member) = (self.name.clone(), member.to_string());
             self.registry.home().alerts.tell(Alert::MemberEvicted { group, member, reason });
         }
-        result
+        (result, has_evicted)
     }
 
     /// Has the group know which topics there are.
@@ -321,6 +403,32 @@ impl Membership {
         })
     }
 
+    /// Takes up a restored member; see [`Coordinator::resume`].
+    ///
+    /// # Errors
+    /// [`Error::Evicted`].
+    #[cfg(feature = "network")]
+    pub(crate) fn resume(&self) -> Result<Heartbeat> {
+        self.group.with(|state, now| {
+            state.tick(now);
+            state.coordinator.resume(now, self.id)
+        })
+    }
+
+    /// Marks the member as an in-process consumer of a cluster, which is stored under its seat number.
+    #[cfg(feature = "network")]
+    pub(crate) fn set_seat(&self, seat: u64) {
+        let mut state = self.group.state.lock();
+        state.seats.insert(self.id, seat);
+        state.saved = None;
+    }
+
+    /// Returns the group that it is a member of.
+    #[cfg(feature = "network")]
+    pub(crate) fn live_group(&self) -> &Arc<LiveGroup> {
+        &self.group
+    }
+
     /// Wants other topics.
     ///
     /// # Errors
@@ -425,6 +533,11 @@ impl Membership {
         })
     }
 
+    /// Leaves, as dropping does. A static member's assignment is kept for its session timeout.
+    pub(crate) fn leave(&self) {
+        self.group.with_unsaved(|state, now| state.coordinator.leave(now, self.id));
+    }
+
     /// Leaves for good, also under a static name.
     #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "for members that come by the network"))]
     pub(crate) fn dismiss(&self) {
@@ -491,7 +604,7 @@ impl State {
 
 impl Drop for Membership {
     fn drop(&mut self) {
-        self.group.with(|state, now| state.coordinator.leave(now, self.id));
+        self.leave();
     }
 }
 

@@ -100,6 +100,21 @@ pub(crate) struct Member {
     revoked: BTreeMap<TopicIdPartition, Revocation>,
     /// The group's version when it last heard.
     pub(crate) heard: Option<u64>,
+    /// The time at which a restored member is evicted unless it has been resumed.
+    pub(crate) lease_ends: Option<Duration>,
+}
+
+/// The part of a member that is stored. It has no deadlines: a restored member gets fresh ones.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct MemberSnapshot {
+    pub(crate) spec: JoinSpec,
+    /// Whether it is a static member that has left, and whose assignment is kept.
+    pub(crate) is_away: bool,
+    pub(crate) generation: u32,
+    pub(crate) target: BTreeSet<TopicIdPartition>,
+    pub(crate) owned: BTreeSet<TopicIdPartition>,
+    /// The owned partitions that it has been told to release.
+    pub(crate) revoking: BTreeSet<TopicIdPartition>,
 }
 
 /// Whether somebody fills the member's place.
@@ -131,6 +146,33 @@ impl Member {
             owned: BTreeSet::new(),
             revoked: BTreeMap::new(),
             heard: None,
+            lease_ends: None,
+        }
+    }
+
+    /// Restores a member, which is evicted unless it is resumed within `lease`.
+    pub(crate) fn restore(now: Duration, snapshot: MemberSnapshot, lease: Duration) -> Self {
+        let MemberSnapshot { spec, is_away, generation, target, owned, revoking } = snapshot;
+        let told = Revocation { since: now, is_told: true };
+        let revoked = revoking.intersection(&owned).map(|partition| (*partition, told)).collect();
+        let until = now.saturating_add(lease);
+        let presence = if is_away { Presence::Away { until } } else { Presence::Here { last_poll: now } };
+        let target = target.into_iter().collect();
+        let mut member =
+            Self { spec, presence, generation, target, owned, revoked, heard: None, lease_ends: Some(until) };
+        member.revoke_moved(now);
+        member
+    }
+
+    /// Returns the state to be stored.
+    pub(crate) fn snapshot(&self) -> MemberSnapshot {
+        MemberSnapshot {
+            spec: self.spec.clone(),
+            is_away: !self.is_here(),
+            generation: self.generation,
+            target: self.target.iter().copied().collect(),
+            owned: self.owned.clone(),
+            revoking: self.revoked.keys().copied().filter(|partition| self.is_told(*partition)).collect(),
         }
     }
 
@@ -201,6 +243,9 @@ impl Member {
             Presence::Away { until } => return (until, Lateness::Away),
             Presence::Here { last_poll } => last_poll,
         };
+        if let Some(lease_ends) = self.lease_ends {
+            return (lease_ends, Lateness::Lease);
+        }
         let poll_by = last_poll.saturating_add(self.spec.poll_timeout);
         let oldest = self.revoked.values().map(|revocation| revocation.since).min();
         match oldest.map(|since| since.saturating_add(self.spec.rebalance_timeout)) {
@@ -215,6 +260,8 @@ impl Member {
 pub(crate) enum Lateness {
     Poll,
     Release,
+    /// It was restored, and has not been resumed.
+    Lease,
     /// It left, and has not come back.
     Away,
 }

@@ -1,10 +1,11 @@
 //! Consumer groups: who reads for which group, and how far each group has come.
 //!
-//! A group lives in this process for as long as somebody reads for it; what it has committed stays.
+//! A group lives in this process for as long as somebody reads for it; what it has committed stays. Members that can
+//! outlive the coordinator are kept in the [`store`], and are [`restored`] when the committed offsets are loaded.
 //!
-//! In a cluster one node coordinates all groups, the one that leads the first shard. It reads the committed offsets anew
-//! when it begins to, and when it ceases to its groups end: their members join at the next coordinator, and go on at what
-//! they have committed. Consumers are members [from afar](post) there, those of the coordinator's own node too.
+//! In a cluster one node coordinates all groups, the one that leads the first shard. It loads offsets and members when it
+//! begins to, and when it ceases to its groups end: their members continue at the next coordinator, with the same
+//! partitions. Consumers are members [from afar](post) there, those of the coordinator's own node too.
 
 pub(crate) mod topics;
 pub(crate) mod member;
@@ -14,7 +15,10 @@ pub(crate) mod coordinator;
 pub(crate) mod entry;
 pub(crate) mod resume;
 pub(crate) mod offsets;
+pub(crate) mod stored;
+pub(crate) mod store;
 pub(crate) mod live;
+pub(crate) mod restored;
 #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "it is said over the network"))]
 pub(crate) mod errand;
 pub(crate) mod inquiry;
@@ -24,6 +28,7 @@ pub(crate) mod sole;
 #[cfg(feature = "network")]
 pub(crate) mod seat;
 pub(crate) mod part;
+mod persistence;
 #[cfg(test)]
 mod model_tests;
 
@@ -39,7 +44,9 @@ use crate::group::member::JoinSpec;
 use crate::group::offsets::{OFFSETS_TOPIC, Offsets};
 use crate::group::part::Part;
 use crate::group::post::{Away, Carrier};
+use crate::group::restored::Restored;
 use crate::group::sole::{Reserved, Sole};
+use crate::group::store::{MembershipStore, not_coordinator};
 use crate::group::topics::TopicIdPartition;
 use crate::housekeeper::{Chore, Housekept};
 use crate::journal::Journal;
@@ -71,6 +78,9 @@ pub(crate) struct Groups {
 struct Caretaker {
     registry: Arc<Registry>,
     offsets: Arc<Offsets>,
+    store: Arc<MembershipStore>,
+    /// Guards only itself.
+    restored: Mutex<Restored>,
     /// As the groups'.
     retention: Duration,
     /// The groups'.
@@ -88,6 +98,10 @@ struct State {
     live: BTreeMap<String, Weak<LiveGroup>>,
     /// Those that have a sole reader, and since which term.
     taken: BTreeMap<String, u64>,
+    /// Whether a Kafka port has been opened, through which restored clients can return.
+    has_kafka_port: bool,
+    /// A seat number of this process, if it is a node of a cluster.
+    own_seat: Option<u64>,
 }
 
 impl Groups {
@@ -114,7 +128,10 @@ impl Groups {
         let term = self.check_coordinates()?;
         let (registry, state) = (Arc::clone(&self.registry), Arc::clone(&self.state));
         let offsets = Arc::new(Offsets::open(&registry)?);
-        let caretaker = Arc::new(Caretaker { registry, offsets, retention: self.retention, state, term });
+        let (store, restored) = (Arc::new(MembershipStore::open(&registry)?), Mutex::default());
+        let retention = self.retention;
+        let caretaker = Arc::new(Caretaker { registry, offsets, store, restored, retention, state, term });
+        self.restore(&caretaker);
         *self.caretaker.lock() = Some(Arc::clone(&caretaker));
         drop(opening);
         // From now on there may be some that expire.
@@ -151,16 +168,15 @@ impl Groups {
         if self.registry.home().replication.get().is_none() {
             return;
         }
-        let ended = {
+        let (_caretaker, ended) = {
             let mut caretaker = self.caretaker.lock();
-            let is_current = |now: &Arc<Caretaker>| Some(now.term) == self.term() && !now.offsets.journal().is_lost();
-            if caretaker.as_ref().is_none_or(is_current) {
-                return;
-            }
-            *caretaker = None;
+            let is_lost = |now: &Caretaker| now.offsets.journal().is_lost() || now.store.is_lost();
+            let Some(old) = caretaker.take_if(|now| Some(now.term) != self.term() || is_lost(now)) else { return };
+            // First, so that the end of the groups is not stored.
+            old.store.close();
             let mut state = self.state.lock();
             state.taken.clear();
-            std::mem::take(&mut state.live)
+            (old, std::mem::take(&mut state.live))
         };
         // Their members are woken: not under a lock.
         ended.into_values().filter_map(|group| group.upgrade()).for_each(|group| group.end());
@@ -256,27 +272,33 @@ impl Groups {
     /// As [`join`](Self::join).
     pub(crate) fn admit(&self, group: &str, spec: JoinSpec, arrival: Arrival) -> Result<Arc<Membership>> {
         let caretaker = self.caretaker_at_hand()?;
+        caretaker.expire_restored();
         let group = {
             let mut state = self.state.lock();
+            caretaker.store.check_open()?;
             if state.taken.contains_key(group) {
                 return Err(Error::GroupInUse { group: group.into() });
             }
             state.live.retain(|_, group| group.strong_count() > 0);
             let live = state.live.get(group).and_then(Weak::upgrade);
-            live.unwrap_or_else(|| {
-                let (registry, timer) = (Arc::clone(&self.registry), Arc::clone(&self.timer));
-                // The lower bits do: what is compared lies close together.
-                let generation = (caretaker.term as u32).wrapping_mul(GENERATIONS_PER_TERM);
-                let offsets = Arc::clone(&caretaker.offsets);
-                let made = Arc::new(LiveGroup::new(group, generation, offsets, registry, timer));
-                state.live.insert(group.into(), Arc::downgrade(&made));
-                made
-            })
+            live.unwrap_or_else(|| self.make_live(&caretaker, &mut state, group))
         };
         match arrival {
             Arrival::Again => group.rejoin(spec),
             Arrival::First | Arrival::Alone => group.join(spec),
         }
+    }
+
+    /// Creates a group without members. Its generations continue from the stored one.
+    fn make_live(&self, caretaker: &Caretaker, state: &mut State, group: &str) -> Arc<LiveGroup> {
+        let (registry, timer) = (Arc::clone(&self.registry), Arc::clone(&self.timer));
+        let (offsets, store) = (Arc::clone(&caretaker.offsets), Arc::clone(&caretaker.store));
+        let stored = store.read(group, |stored| stored.ownership.generation).unwrap_or(0);
+        // The lower bits do: what is compared lies close together.
+        let generation = (caretaker.term as u32).wrapping_mul(GENERATIONS_PER_TERM).max(stored);
+        let made = Arc::new(LiveGroup::new(group, generation, offsets, store, registry, timer));
+        state.live.insert(group.into(), Arc::downgrade(&made));
+        made
     }
 
     /// Has the caller read for a group alone, until that is dropped.
@@ -298,7 +320,9 @@ impl Groups {
     /// As [`take`](Self::take).
     pub(crate) fn reserve(self: &Arc<Self>, group: &str) -> Result<Reserved> {
         let caretaker = self.caretaker_at_hand()?;
+        caretaker.expire_restored();
         let mut state = self.state.lock();
+        caretaker.store.check_open()?;
         let is_live = state.live.get(group).is_some_and(|live| live.strong_count() > 0);
         if is_live || state.taken.contains_key(group) {
             return Err(Error::GroupInUse { group: group.into() });
@@ -349,6 +373,7 @@ impl Groups {
     /// # Errors
     /// [`Error::GroupNotEmpty`], and those of `act`.
     pub(crate) fn while_empty<R>(&self, group: &str, act: impl FnOnce() -> Result<R>) -> Result<R> {
+        self.evict_unreachable_clients(group)?;
         // Whoever is to be evicted is: nobody else may be there to see to it. Wakers are called: not under the lock.
         if let Some(live) = self.live(group) {
             live.describe();
@@ -362,10 +387,6 @@ impl Groups {
             None => act(),
         }
     }
-}
-
-fn not_coordinator() -> Error {
-    Error::NotCoordinator { what: "the groups".into() }
 }
 
 impl State {
@@ -418,6 +439,7 @@ impl Chore for Caretaker {
     /// [`Offsets::expire`] says what holds.
     fn see_to(&self, kept: &mut Housekept) -> Result<()> {
         self.evict_late();
+        self.expire_restored();
         let offsets = &self.offsets;
         // In this order: a topic that is made in between is not among the first.
         let committed = offsets.topics();
@@ -434,6 +456,6 @@ impl Chore for Caretaker {
             kept.offsets_expired += offsets.expire(now, self.retention, is_live)? as u64;
         }
         offsets.keep_short();
-        Ok(())
+        self.expire_stored(&known)
     }
 }

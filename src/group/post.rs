@@ -213,6 +213,8 @@ impl Away {
             // Who was evicted has nothing left to give.
             let _ = self.send(|state| {
                 partitions.iter().for_each(|place| _ = state.granted.remove(place));
+                // A new coordinator may have repeated the revocation.
+                state.revoke.retain(|place| !partitions.contains(place));
                 Errand::Release(partitions.to_vec())
             });
         }
@@ -348,7 +350,7 @@ impl Post {
 
     /// The coordinator has answered.
     pub(crate) fn hear(&self, member: MemberId, answer: Answer) {
-        let Answer { number, done, generation, assigned, revoke, commits } = answer;
+        let Answer { number, done, generation, mut assigned, mut revoke, commits } = answer;
         let mut outcomes = Vec::new();
         {
             let mut state = self.state.lock();
@@ -357,7 +359,13 @@ impl Post {
             }
             (state.heard, state.standing) = (number, Standing::Member(member));
             state.generation = generation;
-            state.assigned.extend(assigned.iter().map(|granted| granted.place));
+            // A new coordinator repeats what the member has, including what it has released since its call.
+            let released = state.released_from(done);
+            assigned.retain(|granted| !released.contains(&granted.place));
+            revoke.retain(|place| !released.contains(place));
+            let new = assigned.iter().map(|granted| granted.place).filter(|place| !state.granted.contains_key(place));
+            let new: Vec<_> = new.collect();
+            state.assigned.extend(new);
             state.granted.extend(assigned.into_iter().map(|granted| (granted.place, granted)));
             state.revoke.extend(revoke);
             for (number, outcome) in commits {
@@ -400,6 +408,19 @@ impl Post {
         // Relaxed: who reads it has armed `news`, whose fences order it.
         self.version.fetch_add(1, Ordering::Relaxed);
         self.news.notify_all();
+    }
+}
+
+#[cfg(feature = "network")]
+impl State {
+    /// Returns the partitions that are released by the errands numbered `number` and higher.
+    fn released_from(&self, number: u64) -> BTreeSet<TopicIdPartition> {
+        let pending = (self.first..).zip(&self.errands).filter(|(at, _)| *at >= number);
+        let released = pending.filter_map(|(_, errand)| match errand {
+            Errand::Release(places) => Some(places),
+            _ => None,
+        });
+        released.flatten().copied().collect()
     }
 }
 

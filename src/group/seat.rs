@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::error::{Error, Result};
 use crate::group::coordinator::Heartbeat;
 use crate::group::errand::{Answer, Call, Errand, Granted, Refused};
-use crate::group::live::Membership;
+use crate::group::live::{LiveGroup, Membership};
 use crate::group::member::MemberId;
 use crate::group::offsets::{Commit, Offsets};
 use crate::group::sole::Reserved;
@@ -58,11 +58,44 @@ impl Seat {
         Self { reader, state: Mutex::default() }
     }
 
+    /// Resumes a restored member. Its first answer repeats everything that it owns and has to release.
+    ///
+    /// # Errors
+    /// [`Error::Evicted`] if its lease has run out.
+    pub(crate) fn resume(member: Arc<Membership>) -> Result<Self> {
+        let heartbeat = member.resume()?;
+        let generation = heartbeat.generation;
+        let state = State { number: 1, generation, told: [(1, heartbeat)].into(), ..State::default() };
+        Ok(Self { reader: Reader::Member(member), state: Mutex::new(state) })
+    }
+
+    /// Returns the member's group; `None` for a sole reader, which is not stored.
+    pub(crate) fn group(&self) -> Option<&Arc<LiveGroup>> {
+        match &self.reader {
+            Reader::Member(member) => Some(member.live_group()),
+            Reader::Sole(_) => None,
+        }
+    }
+
+    /// Returns whether this is a member of a group whose term has ended.
+    pub(crate) fn is_stale(&self) -> bool {
+        self.group().is_some_and(|group| group.store().check_open().is_err())
+    }
+
     /// How it is called in its group; 0 for one that is alone.
     pub(crate) fn id(&self) -> MemberId {
         match &self.reader {
             Reader::Member(member) => member.id(),
             Reader::Sole(_) => MemberId(0),
+        }
+    }
+
+    /// Has the member leave now, and stores that without waiting.
+    pub(crate) fn leave(&self) {
+        if let Reader::Member(member) = &self.reader {
+            member.leave();
+            // If this fails the term is over, and the next coordinator evicts the member when its lease ends.
+            let _ = member.live_group().save();
         }
     }
 
@@ -111,15 +144,22 @@ impl Seat {
     }
 
     /// Waits until it is known what came of all commits.
-    pub(crate) async fn until_committed(&self) {
+    ///
+    /// # Errors
+    /// [`Refused::NotCoordinator`] if a member's commit could not be replicated. It sends it again to the next coordinator.
+    pub(crate) async fn until_committed(&self) -> Result<(), Refused> {
         while let Some((number, end, refusal)) = self.on_the_way() {
             let offsets = self.reader.offsets();
             let synced = offsets.journal().until_synced(end).await;
             // The claim is lost then: it takes no later commit, and the groups end with it.
+            if synced.is_err() && self.group().is_some() {
+                return Err(Refused::NotCoordinator);
+            }
             let outcome = synced.map_err(|_| Refused::NotCoordinator).and_then(|()| refusal.map_or(Ok(()), Err));
             self.state.lock().commits.insert(number, Commitment::Known(outcome));
             offsets.keep_short_soon();
         }
+        Ok(())
     }
 
     fn on_the_way(&self) -> Option<(u64, Offset, Option<Refused>)> {

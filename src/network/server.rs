@@ -11,6 +11,7 @@ use crate::auth::resource::{Operation, Resource};
 use crate::broker::Broker;
 use crate::error::{Error, Result};
 use crate::metrics::PortMetrics;
+use crate::network::kafka::client_groups::ClientGroups;
 use crate::network::kafka::fault::{Fault, Scripted};
 use crate::network::kafka::session::{Limits, PortSettings, Served};
 use crate::network::names::Names;
@@ -314,6 +315,27 @@ impl PortBuilder {
         self
     }
 
+    /// Sets how long the first rebalance of an empty group waits for more members, so that consumers that start together
+    /// get their partitions in one rebalance. If members join during the wait, it is extended by the same time, up to the
+    /// first member's rebalance timeout in total. As in Kafka, it applies to the classic group protocol only.
+    ///
+    /// Default: zero, which suits tests. Kafka's default is 3 seconds, which suits production.
+    ///
+    /// ```
+    /// # fn main() -> headwater::Result<()> {
+    /// # let broker = headwater::Broker::in_memory()?;
+    /// let delay = std::time::Duration::from_secs(3);
+    /// let port = broker.port().group_initial_rebalance_delay(delay).listen("127.0.0.1:0")?;
+    /// # drop(port);
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[doc(alias = "group.initial.rebalance.delay.ms")]
+    pub fn group_initial_rebalance_delay(mut self, delay: Duration) -> Self {
+        self.settings.limits.initial_rebalance_delay = delay;
+        self
+    }
+
     /// Allows what lets strangers in, or listen: addresses that other machines can reach without both TLS and a proof of
     /// who one is, and passwords that are sent as they are without TLS.
     pub fn allow_insecure(mut self) -> Self {
@@ -468,6 +490,7 @@ impl Ports {
         {
             let gauge: Weak<Door> = Arc::downgrade(&door);
             builder.broker.add_port(*address, gauge);
+            ClientGroups::start(served);
             if let Some(nodes) = served.nodes() {
                 let here = (!address.ip().is_unspecified()).then(|| address.ip().to_canonical().to_string());
                 let reached = builder.settings.advertised.clone().map(|(host, port)| (Some(host), port));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use headwater::fs::Simulated;
 use headwater::fs::simulated::OpKind;
-use headwater::{Broker, Cluster, Error, GroupDescription, Record, Start, TopicPartition};
+use headwater::{Broker, Cluster, Error, Event, GroupDescription, Record, Start, TopicPartition};
 
 use super::{addresses, numbers, open, sent, until};
 
@@ -244,4 +244,60 @@ fn what_a_group_needs_stays_though_its_first_commit_comes_during_the_housekeepin
         let_it_begin();
     });
     assert!(orders.offsets(0).expect("told").contains(&1));
+}
+
+#[test]
+fn members_on_other_nodes_keep_their_partitions_when_the_coordinator_changes() {
+    let mut nodes = three();
+    let orders = nodes[0].as_ref().unwrap().topic("orders").partitions(2).create().expect("created");
+    let mut producer = orders.producer().expect("a producer");
+    (0..2).for_each(|partition| _ = producer.send(Record::new("paid").partition(partition)).expect("sent"));
+    drop((producer, orders));
+    let gone = coordinator(&nodes);
+    let [mut busy, mut polling] = [1, 2].map(|step| {
+        let node = nodes[(gone + step) % 3].as_ref().unwrap();
+        until("the topic", || node.topic("orders").open().is_ok());
+        node.consumer("billing", Start::Earliest).topics(["orders"]).build().expect("a member")
+    });
+    until("a partition for each", || {
+        [&mut busy, &mut polling].map(|member| {
+            member.poll(Duration::ZERO).expect("polled");
+            member.positions().len()
+        }) == [1, 1]
+            && busy.generation() == polling.generation()
+    });
+    let (generation, (partition, _)) = (busy.generation(), busy.positions().remove(0));
+    let (own, _) = polling.positions().remove(0);
+
+    // One member does not poll during the change, as if it were processing a batch.
+    nodes[gone].take().unwrap().close(Duration::from_secs(30)).expect("closed");
+    polling.commit_offsets([(own, 1)]).expect("the next coordinator knows the member");
+    polling.poll(Duration::ZERO).expect("polled");
+    assert_eq!((polling.positions().len(), polling.generation()), (1, generation));
+    busy.commit_offsets([(partition, 1)]).expect("it still owns the partition");
+    assert!(busy.poll_event(Duration::ZERO).expect("polled").is_none_or(|event| matches!(event, Event::Records(_))));
+    assert_eq!((busy.positions().len(), busy.generation()), (1, generation));
+
+    // The resumed members still rebalance.
+    drop(busy);
+    until("both partitions", || polling.poll(Duration::ZERO).is_ok() && polling.positions().len() == 2);
+}
+
+#[test]
+fn members_of_a_killed_process_do_not_delay_its_successor() {
+    let open = |disk: &Simulated| {
+        let node = Broker::builder().fs(disk.clone()).data_dir("/data").min_free_bytes(0);
+        node.cluster(Cluster::new("a", "127.0.0.1:0").shards(1).insecure()).open().expect("a node")
+    };
+    let join = |node: &Broker| node.consumer("billing", Start::Earliest).topics(["orders"]).build().expect("a member");
+    let disk = Simulated::memory();
+    let node = open(&disk);
+    node.topic("orders").partitions(2).create().expect("created");
+    let old = join(&node);
+    let next = open(&disk.kill());
+    until("the coordinator", || next.groups().is_ok());
+    assert_eq!(next.groups().expect("listed"), []);
+    let new = join(&next);
+    assert_eq!((old.positions().len(), new.positions().len()), (2, 2));
+    assert!(new.generation() > old.generation());
 }

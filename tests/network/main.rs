@@ -29,6 +29,8 @@ mod cluster;
 #[cfg(feature = "dashboard")]
 mod dashboard;
 mod faults;
+mod group_clients;
+mod group_restart;
 mod hostile;
 mod isolation;
 mod login;

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use headwater::{Broker, Error, MetricsPort, Port, PortBuilder, Sasl};
@@ -38,6 +39,9 @@ pub(crate) struct Listeners {
     /// Makes topics also for clients that ask for more replicas than the one that there is
     #[arg(long)]
     any_replication_factor: bool,
+    /// Wait this long for more members before the first rebalance of an empty classic group. Kafka's default is 3000
+    #[arg(long, value_name = "MS", default_value_t = 0)]
+    group_initial_rebalance_delay_ms: u32,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -103,7 +107,8 @@ impl Listeners {
         let mut asks_for_users = false;
         for (at, Listener { protocol, address }) in self.listen.iter().enumerate() {
             let Protocol { has_tls, has_logins } = protocol.unwrap_or(self.all());
-            let mut port = broker.port();
+            let delay = Duration::from_millis(self.group_initial_rebalance_delay_ms.into());
+            let mut port = broker.port().group_initial_rebalance_delay(delay);
             if let Some((host, number)) = self.advertised.get(at).or(self.advertised.first()) {
                 port = port.advertised(host, *number);
             }

@@ -71,9 +71,19 @@ impl Node {
             Request::Sit { seat, group, spec, arrival } => {
                 encode(&self.waiting(|| self.seats().sit(self.groups(), seat, &group, spec, arrival)).await)
             }
-            Request::Call { seat, call, hold_ms } => encode(&self.seats().answer(seat, &call, hold_ms).await),
+            // The other nodes may have elected a coordinator that gives this member's partitions away.
+            Request::Call { .. } if self.leads(0) && !self.is_in_touch(0) => Vec::new(),
+            Request::Call { seat, call, hold_ms } => {
+                let answering = async {
+                    if !self.seats().is_taken(seat) {
+                        self.waiting(|| self.seats().resume(self.groups(), seat, &call)).await?;
+                    }
+                    self.seats().answer(seat, &call, hold_ms).await
+                };
+                encode(&answering.await)
+            }
             Request::Rise(seat) => {
-                self.seats().rise(seat);
+                self.waiting(|| self.seats().rise(self.groups(), seat)).await;
                 encode(&())
             }
             Request::Lead { shard, last } => encode(&self.take_over(shard, last).await),

@@ -12,6 +12,7 @@ use crate::group::errand::{Answer, Arrival, Refused};
 use crate::group::inquiry::{Findings, Inquiry};
 use crate::group::member::MemberId;
 use crate::group::post::Post;
+use crate::group::restored::SEAT_TIMEOUT;
 use crate::network::cluster::node::Node;
 use crate::network::cluster::proposals::Proposals;
 use crate::network::cluster::request::{Request, TRY, decode, encode};
@@ -23,8 +24,8 @@ use crate::network::raft::NodeId;
 const HOLD_MAX: Duration = Duration::from_secs(1);
 /// How long to wait where nobody coordinates.
 const PAUSE: Duration = Duration::from_millis(50);
-/// A coordinator that has not answered for so long has given the member up.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// A node that is taken for the coordinator and refuses a member for this long runs a release that stores no members.
+const REFUSAL_MAX: Duration = Duration::from_secs(1);
 /// How long a coordinator that begins may read what was committed.
 const BEGIN_MAX: Duration = Duration::from_secs(30);
 
@@ -72,15 +73,20 @@ pub(crate) async fn carry(courier: Arc<impl Courier>, carried: Carried) {
         let seat = courier.draw_seat();
         let Some((coordinator, member)) = sit(&courier, post, seat).await else { return };
         match speak(&courier, post, coordinator, seat, member).await {
-            Ok(()) => {
+            Ok(coordinator) => {
                 // Where these are lost it is missed after a while.
                 let last = Request::Call { seat, call: post.call(), hold_ms: 0 };
                 let _: Option<Result<Answer, Refused>> = ask(&courier, coordinator, &last, TRY).await;
                 let _: Option<()> = ask(&courier, coordinator, &Request::Rise(seat), TRY).await;
+                if let Some(next) = courier.coordinator().filter(|next| *next != coordinator) {
+                    let _: Option<()> = ask(&courier, next, &Request::Rise(seat), TRY).await;
+                }
                 return;
             }
             // Who reads alone goes on where it is, if nobody else was faster.
-            Err(Refused::NotCoordinator) if post.arrival == Arrival::Alone => post.begin_anew(),
+            Err(Refused::NotCoordinator | Refused::Evicted { .. }) if post.arrival == Arrival::Alone => {
+                post.begin_anew()
+            }
             Err(refused) => return post.end(refused.explain(&post.group)),
         }
     }
@@ -131,20 +137,21 @@ async fn sit(courier: &Arc<impl Courier>, post: &Post, seat: u64) -> Option<(Nod
     None
 }
 
-/// Carries calls and answers until the consumer has left.
+/// Carries calls and answers until the consumer has left, and follows a member to the next coordinator. Returns the node
+/// that it called last.
 ///
 /// # Errors
 /// Why it is a member no more.
 async fn speak(
     courier: &Arc<impl Courier>,
     post: &Post,
-    coordinator: NodeId,
+    mut coordinator: NodeId,
     seat: u64,
     member: MemberId,
-) -> Result<(), Refused> {
+) -> Result<NodeId, Refused> {
     let hold = HOLD_MAX.min(post.spec.poll_timeout / 3);
     let hold_ms = u32::try_from(hold.as_millis()).expect("it is a second at most");
-    let mut heard = Instant::now();
+    let (mut heard, mut refused_since) = (Instant::now(), None);
     while !post.has_left() {
         let call = post.call();
         let has_time = call.errands.is_empty();
@@ -154,23 +161,33 @@ async fn speak(
             true => unless(post.until_call(), asking).await,
             false => Some(asking.await),
         };
+        let is_member = post.arrival != Arrival::Alone;
         match answer {
+            Some(Some(Err(Refused::NotCoordinator))) if is_member => {
+                // The next call asks for the seat to be resumed.
+                post.begin_anew();
+                refused_since.get_or_insert_with(Instant::now);
+            }
             Some(Some(answer)) => {
                 post.hear(member, answer?);
-                heard = Instant::now();
+                (heard, refused_since) = (Instant::now(), None);
+                continue;
             }
+            Some(None) => refused_since = None,
             // There is something to say meanwhile.
-            None => {}
-            Some(None) => {
-                let has_moved = courier.coordinator().is_some_and(|now| now != coordinator);
-                if has_moved || heard.elapsed() > SILENCE_MAX {
-                    return Err(Refused::NotCoordinator);
-                }
-                sleep(PAUSE).await;
-            }
+            None => continue,
+        }
+        match courier.coordinator().filter(|next| *next != coordinator) {
+            Some(next) if is_member => (coordinator, refused_since) = (next, None),
+            Some(_) => return Err(Refused::NotCoordinator),
+            None => sleep(PAUSE).await,
+        }
+        let is_refused = refused_since.is_some_and(|since| since.elapsed() > REFUSAL_MAX);
+        if heard.elapsed() > SEAT_TIMEOUT || (is_refused && courier.coordinator() == Some(coordinator)) {
+            return Err(Refused::NotCoordinator);
         }
     }
-    Ok(())
+    Ok(coordinator)
 }
 
 impl Courier for Node {
@@ -187,7 +204,7 @@ impl Courier for Node {
     }
 
     fn draw_seat(&self) -> u64 {
-        self.registry().home().fs.random()
+        self.seats().draw(&self.config().name, || self.registry().home().fs.random())
     }
 
     fn proposals(&self) -> &Arc<Proposals> {

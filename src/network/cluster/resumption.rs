@@ -21,6 +21,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub(crate) fn resume(broker: &Broker, node: &Arc<Node>) -> Result<()> {
     wait_for(node, until_leading(Arc::clone(node)))?;
     for listed in unless_damaged(broker.groups())? {
+        // Its members may be beyond the end of what is left, and offsets are set only for an empty group.
+        broker.all_groups().evict_restored(&listed.group)?;
         unless_damaged(broker.group(&listed.group).rewind_to_ends())?;
     }
     wait_for(node, close_the_past(Arc::clone(node)))

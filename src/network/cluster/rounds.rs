@@ -44,6 +44,7 @@ pub(crate) async fn run(node: &Arc<Node>) -> Result<Infallible> {
         let supplier: Weak<Node> = Arc::downgrade(node);
         shard.ledger.set_supplier(supplier);
     }
+    node.groups().set_own_seat(node.seats().draw(&node.config().name, || node.registry().home().fs.random()));
     node.start(&identity).await?;
     // They end with this task.
     let mut tasks = JoinSet::new();

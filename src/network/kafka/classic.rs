@@ -10,8 +10,13 @@
 //!    ([`Leader::Member`]): the server does not read what it says. Or it is the server itself ([`Leader::Server`]): then
 //!    no member is told that it leads.
 
+mod initial_delay;
+mod snapshot;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+
+use self::initial_delay::InitialDelay;
 
 /// Who shares out.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -66,6 +71,8 @@ pub(crate) struct Joining {
     pub(crate) client: Client,
     pub(crate) session_timeout: Duration,
     pub(crate) rebalance_timeout: Duration,
+    /// How long the group waits for more members if this is its first.
+    pub(crate) initial_delay: Duration,
     pub(crate) protocol_type: String,
     /// The ways of sharing out that it knows, dearest first, each with what it says to the leader.
     pub(crate) protocols: Vec<(String, Vec<u8>)>,
@@ -130,6 +137,10 @@ pub(crate) struct Classic {
     /// When the step that the group is in ends for those who have not taken it.
     step_ends: Duration,
     last_number: u64,
+    /// Present while the first rebalance of an empty group waits for more members.
+    initial_delay: Option<InitialDelay>,
+    /// Whether the state to be stored may have changed since [`take_changed`](Self::take_changed).
+    is_changed: bool,
 }
 
 /// A member, as the server sees it.
@@ -179,7 +190,14 @@ impl Classic {
             promised: BTreeMap::new(),
             step_ends: Duration::MAX,
             last_number: 0,
+            initial_delay: None,
+            is_changed: false,
         }
+    }
+
+    /// Returns whether the state to be stored may have changed since the last call. Heartbeats do not change it.
+    pub(crate) fn take_changed(&mut self) -> bool {
+        std::mem::take(&mut self.is_changed)
     }
 
     /// Joins, for the first time or anew. [`joined`](Self::joined) has the answer.
@@ -189,6 +207,10 @@ impl Classic {
     pub(crate) fn join(&mut self, now: Duration, joining: Joining) -> Result<Ticket, Refusal> {
         if !self.understands(&joining) {
             return Err(Refusal::InconsistentProtocol);
+        }
+        if self.initial_delay.is_some() {
+            // A period that has just ended is not extended by this member.
+            self.advance(now);
         }
         let namesake = joining.instance.as_ref().and_then(|name| self.names.get(name)).cloned();
         let ticket = if joining.member.is_empty() {
@@ -207,6 +229,7 @@ impl Classic {
             self.check(&joining.member, joining.instance.as_deref())?;
             self.join_anew(now, joining)
         };
+        self.is_changed = true;
         self.advance(now);
         Ok(ticket)
     }
@@ -352,7 +375,7 @@ impl Classic {
                 member.has_synced &= member.syncing.take().is_none();
             }
         }
-        self.phase = Phase::PreparingRebalance;
+        (self.phase, self.is_changed) = (Phase::PreparingRebalance, true);
         self.step_ends = now.saturating_add(self.rebalance_timeout());
     }
 
@@ -369,7 +392,8 @@ impl Classic {
 
     /// Takes everybody out: they may come back, as somebody new.
     pub(crate) fn dismiss_all(&mut self) {
-        *self = Self { generation: self.generation, last_number: self.last_number, ..Self::new(self.leads) };
+        let Self { generation, last_number, leads, .. } = *self;
+        *self = Self { generation, last_number, is_changed: true, ..Self::new(leads) };
     }
 
     /// Gives every member its share; those that are not named get an empty one.
@@ -380,7 +404,7 @@ impl Classic {
                 member.alive_until = now.saturating_add(member.session_timeout);
             }
         }
-        self.phase = Phase::Stable;
+        (self.phase, self.is_changed) = (Phase::Stable, true);
     }
 
     /// How far the group is.
@@ -456,6 +480,9 @@ impl Classic {
     fn add(&mut self, now: Duration, id: String, joining: Joining) -> Ticket {
         if self.members.is_empty() {
             self.protocol_type.clone_from(&joining.protocol_type);
+            self.initial_delay = InitialDelay::start(now, joining.initial_delay, joining.rebalance_timeout);
+        } else if let Some(delay) = &mut self.initial_delay {
+            delay.add_member();
         }
         let number = self.next_number();
         if let Some(name) = &joining.instance {
@@ -534,6 +561,7 @@ impl Classic {
 
     fn remove(&mut self, id: &String) {
         let Some(member) = self.members.remove(id) else { return };
+        self.is_changed = true;
         if let Some(name) = member.instance {
             self.names.remove(&name);
         }
@@ -544,6 +572,12 @@ impl Classic {
 
     /// Makes the next generation, if all have joined or the time for that is up.
     fn advance(&mut self, now: Duration) {
+        if let Some(delay) = &mut self.initial_delay {
+            if !delay.is_over(now) && !self.members.is_empty() {
+                return;
+            }
+            (self.initial_delay, self.step_ends) = (None, now);
+        }
         let all_joined = self.promised.is_empty() && self.members.values().all(|member| member.joining.is_some());
         if self.phase != Phase::PreparingRebalance || !(all_joined || now >= self.step_ends) {
             return;
@@ -552,6 +586,7 @@ impl Classic {
         let missing = self.members.iter().filter(|(_, member)| member.joining.is_none() && member.instance.is_none());
         let missing: Vec<String> = missing.map(|(id, _)| id.clone()).collect();
         missing.iter().for_each(|id| self.remove(id));
+        self.is_changed = true;
 
         if self.members.is_empty() {
             self.generation += 1;

@@ -12,7 +12,7 @@ use crate::types::TopicId;
 
 use super::client_groups::ClientGroups;
 use super::error_code;
-use super::groups::{client, code, fresh_id};
+use super::groups::{client, code, find_group, fresh_id};
 use super::messages::consumer_groups::{
     self, ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, DescribedGroup,
 };
@@ -49,13 +49,21 @@ pub(super) async fn consumer_group_heartbeat(
     if epoch < 0 {
         let leave =
             |state: &mut super::client_groups::State, _| state.modern.leave(&request.member_id, epoch == LEAVES);
-        return match groups.find(&request.group_id).map(|group| group.with(leave)) {
-            Some(Ok(())) => Some(ConsumerGroupHeartbeatResponse {
+        let left = async {
+            let group = find_group(session, &request.group_id).await?;
+            group.request(leave).map_err(|error| code(&error))?.map_err(|_| error_code::UNKNOWN_MEMBER_ID)?;
+            // The member has left even if this fails. At worst a restart restores it for one session timeout.
+            let _ = group.persist().await;
+            Ok(())
+        };
+        return match left.await {
+            Ok(()) => Some(ConsumerGroupHeartbeatResponse {
                 member_id: Some(request.member_id.into_owned().into()),
                 member_epoch: epoch,
                 ..Default::default()
             }),
-            _ => refused(error_code::UNKNOWN_MEMBER_ID, "this group has no such member"),
+            Err(code @ error_code::UNKNOWN_MEMBER_ID) => refused(code, "this group has no such member"),
+            Err(code) => refused(code, "the coordinator cannot serve the group now"),
         };
     }
     if request.subscribed_topic_regex.is_some_and(|pattern| !pattern.is_empty()) {
@@ -82,7 +90,7 @@ pub(super) async fn consumer_group_heartbeat(
         owned: request.topic_partitions.map(|owned| owned.iter().flat_map(places).collect()),
     };
     // They are read when the first one asks, from the disk.
-    if let Err(error) = session.blocking(|| session.groups().offsets()).await {
+    if let Err(error) = session.blocking(|| session.groups().prepare_store()).await {
         return refused(code(&error), &error.to_string());
     }
     if let Err(refusal) = groups.check_room()
@@ -90,7 +98,7 @@ pub(super) async fn consumer_group_heartbeat(
     {
         return refused(refusal.code(), "members of groups take more memory than they may");
     }
-    match groups.find_or_make(&request.group_id).beat(beat) {
+    match async { groups.find_or_make(&request.group_id)?.beat_durably(beat).await }.await {
         Ok(Ok(Heard { epoch, share })) => Some(ConsumerGroupHeartbeatResponse {
             member_id: Some(member.into()),
             member_epoch: epoch,
@@ -146,15 +154,16 @@ pub(super) async fn consumer_group_describe(
     _: i16,
 ) -> Option<ConsumerGroupDescribeResponse<'static>> {
     let is_asked = request.include_authorized_operations;
+    let loaded = ClientGroups::loaded(session).await.map_err(|error| code(&error));
     let groups = request.group_ids.into_iter().map(|group| DescribedGroup {
         authorized_operations: operations(session, is_asked, &Resource::group(&*group)),
-        ..describe(session, group.to_string())
+        ..describe(session, loaded.as_ref().err().copied(), group.to_string())
     });
     Some(ConsumerGroupDescribeResponse { groups: groups.collect(), ..Default::default() })
 }
 
-fn describe(session: &Session, group_id: String) -> DescribedGroup<'static> {
-    if let Err(error_code) = check(session, Operation::Describe, &Resource::group(&*group_id)) {
+fn describe(session: &Session, load_error: Option<i16>, group_id: String) -> DescribedGroup<'static> {
+    if let Some(error_code) = check(session, Operation::Describe, &Resource::group(&*group_id)).err().or(load_error) {
         return DescribedGroup { error_code, group_id: group_id.into(), ..Default::default() };
     }
     let client_group = ClientGroups::of(session).find(&group_id);

@@ -124,6 +124,7 @@ impl Classic {
             client: Client::default(),
             session_timeout: SESSION,
             rebalance_timeout: REBALANCE,
+            initial_delay: Duration::ZERO,
             protocol_type: "consumer".into(),
             protocols: vec![(self.protocol.into(), metadata.finish().to_vec())],
             topics: ["orders".into(), "bills".into()].into(),
@@ -259,7 +260,8 @@ impl World {
         broker.topic("orders").partitions(4).create().expect("a topic");
         broker.topic("bills").partitions(1).create().expect("a topic");
         let all = ClientGroups::for_test(&broker);
-        let group = all.find_or_make("billing");
+        broker.all_groups().prepare_store().expect("there is room");
+        let group = all.find_or_make("billing").expect("the broker coordinates");
         let classics = protocols.iter().enumerate().map(|(seat, name)| Classic::new(&group, seat, name)).collect();
         let modern = |seat| Modern {
             group: Arc::clone(&group),

@@ -1,13 +1,14 @@
 //! Members of consumer groups that speak Kafka's classic protocol.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::auth::resource::{Operation, Resource};
-use crate::error::Error;
+use crate::error::{Error, Result};
 
 use super::classic::{Caller, Client, Joined, Joining, Refusal};
-use super::client_groups::ClientGroups;
+use super::client_groups::{ClientGroup, ClientGroups};
 use super::error_code;
 use super::guests::Subscription;
 use super::messages::groups::{
@@ -96,19 +97,20 @@ pub(super) async fn join_group(
         client: client(session),
         session_timeout,
         rebalance_timeout: timeout(request.rebalance_timeout_ms).unwrap_or(session_timeout),
+        initial_delay: session.limits().initial_rebalance_delay,
         protocol_type: request.protocol_type.into_owned(),
         protocols,
         topics: subscription.unwrap_or_default().topics,
     };
     // They are read when the first one asks, from the disk.
-    if let Err(error) = session.blocking(|| session.groups().offsets()).await {
+    if let Err(error) = session.blocking(|| session.groups().prepare_store()).await {
         return refused(code(&error), member_id);
     }
     let groups = ClientGroups::of(session);
     if let Err(refusal) = groups.check_room() {
         return refused(refusal.code(), member_id);
     }
-    match groups.find_or_make(&request.group_id).join(joining).await {
+    match async { groups.find_or_make(&request.group_id)?.join(joining).await }.await {
         Ok(Ok(joined)) => Some(joined.into()),
         Ok(Err(Refusal::MemberIdRequired(fresh))) => refused(error_code::MEMBER_ID_REQUIRED, fresh),
         Ok(Err(refusal)) => refused(refusal.code(), member_id),
@@ -132,15 +134,16 @@ pub(super) async fn sync_group(
         instance: request.group_instance_id.as_deref(),
         generation: request.generation_id,
     };
-    let groups = ClientGroups::of(session);
-    let synced = match groups.find(&request.group_id) {
-        Some(_) if !request.assignments.is_empty() && groups.check_room().is_err() => Err(Refusal::NoRoom),
-        Some(group) => group.sync(|classic, now| classic.sync(now, caller, kind.zip(name), shares.collect())).await,
-        None => Err(Refusal::UnknownMember),
+    let synced = async {
+        let group = find_group(session, &request.group_id).await?;
+        if !request.assignments.is_empty() {
+            ClientGroups::of(session).check_room().map_err(|refusal| refusal.code())?;
+        }
+        outcome(group.sync(|classic, now| classic.sync(now, caller, kind.zip(name), shares.collect())).await)
     };
-    let (error_code, assignment) = match synced {
+    let (error_code, assignment) = match synced.await {
         Ok(share) => (0, share),
-        Err(refusal) => (refusal.code(), Vec::new()),
+        Err(code) => (code, Vec::new()),
     };
     Some(SyncGroupResponse {
         error_code,
@@ -165,11 +168,9 @@ pub(super) async fn heartbeat(
         instance: request.group_instance_id.as_deref(),
         generation: request.generation_id,
     };
-    let heard = match ClientGroups::of(session).find(&request.group_id) {
-        Some(group) => group.with(|state, now| state.classic.heartbeat(now, caller)),
-        None => Err(Refusal::UnknownMember),
-    };
-    Some(HeartbeatResponse { error_code: code_of(heard), ..Default::default() })
+    let group = find_group(session, &request.group_id).await;
+    let heard = group.and_then(|group| outcome(group.request(|state, now| state.classic.heartbeat(now, caller))));
+    Some(HeartbeatResponse { error_code: heard.err().unwrap_or(0), ..Default::default() })
 }
 
 /// Members leave.
@@ -181,21 +182,39 @@ pub(super) async fn leave_group(
     if let Err(error_code) = check(session, Operation::Read, &Resource::group(&*request.group_id)) {
         return Some(LeaveGroupResponse { error_code, ..Default::default() });
     }
-    let group = ClientGroups::of(session).find(&request.group_id);
-    let leave = |member: &str, instance: Option<&str>| {
-        let group = group.as_ref().ok_or(Refusal::UnknownMember);
-        code_of(group.and_then(|group| group.with(|state, now| state.classic.leave(now, member, instance))))
+    let group = match find_group(session, &request.group_id).await {
+        Err(error_code) if error_code != error_code::UNKNOWN_MEMBER_ID => {
+            return Some(LeaveGroupResponse { error_code, ..Default::default() });
+        }
+        group => group,
     };
-    if version < 3 {
-        return Some(LeaveGroupResponse { error_code: leave(&request.member_id, None), ..Default::default() });
-    }
+    let leave = |member: &str, instance: Option<&str>| {
+        let group = group.as_ref().map_err(|code| *code);
+        let left =
+            group.and_then(|group| outcome(group.request(|state, now| state.classic.leave(now, member, instance))));
+        left.err().unwrap_or(0)
+    };
     let left = |member: MemberIdentity<'_>| MemberResponse {
         error_code: leave(&member.member_id, member.group_instance_id.as_deref()),
         member_id: member.member_id.into_owned().into(),
         group_instance_id: member.group_instance_id.map(|name| name.into_owned().into()),
         ..Default::default()
     };
-    Some(LeaveGroupResponse { members: request.members.into_iter().map(left).collect(), ..Default::default() })
+    let response = match version {
+        ..3 => LeaveGroupResponse { error_code: leave(&request.member_id, None), ..Default::default() },
+        _ => LeaveGroupResponse { members: request.members.into_iter().map(left).collect(), ..Default::default() },
+    };
+    if let Ok(group) = group {
+        // The members have left even if this fails. At worst a restart restores them for one session timeout.
+        let _ = group.persist().await;
+    }
+    Some(response)
+}
+
+/// Finds the group that a member names, after loading the stored groups if need be.
+pub(super) async fn find_group(session: &Session, name: &str) -> Result<Arc<ClientGroup>, i16> {
+    let groups = ClientGroups::loaded(session).await.map_err(|error| code(&error))?;
+    groups.find(name).ok_or(error_code::UNKNOWN_MEMBER_ID)
 }
 
 /// Ways of sharing out that a member may know. Clients have one to four; each is looked for with all other members.
@@ -231,8 +250,8 @@ pub(super) fn code(error: &Error) -> i16 {
     error_code::coordinator_code(error)
 }
 
-fn code_of(result: Result<(), Refusal>) -> i16 {
-    result.err().map_or(0, |refusal| refusal.code())
+fn outcome<T>(result: Result<Result<T, Refusal>>) -> Result<T, i16> {
+    result.map_err(|error| code(&error))?.map_err(|refusal| refusal.code())
 }
 
 impl Refusal {

@@ -18,10 +18,12 @@ use std::time::Duration;
 use crate::config::Assignor;
 use crate::error::Result;
 use crate::group::Groups;
+use crate::group::coordinator::Heartbeat;
 use crate::group::errand::Arrival;
 use crate::group::live::Membership;
-use crate::group::member::JoinSpec;
+use crate::group::member::{JoinSpec, MemberId};
 use crate::group::offsets::Note;
+use crate::group::stored::{ClassicMember, StoredGuest};
 use crate::group::topics::TopicIdPartition;
 use crate::registry::Registry;
 use crate::types::{Offset, PartitionId, TopicId};
@@ -90,6 +92,43 @@ impl Guests {
             seen: None,
             guests: BTreeMap::new(),
         }
+    }
+
+    /// Links the members of a restored group to their restored `owners`, which it takes out of the map. Returns the
+    /// members whose leases have run out.
+    pub(crate) fn restore(
+        &mut self,
+        classic: &Classic,
+        stored: &BTreeMap<String, ClassicMember>,
+        owners: &mut BTreeMap<MemberId, Arc<Membership>>,
+    ) -> Vec<String> {
+        let mut evicted = Vec::new();
+        for (id, member) in classic.members() {
+            let Some(StoredGuest { owner, assigned, in_use }) = stored[id].guest.clone() else { continue };
+            let resumed = owners.remove(&owner).and_then(|membership| Some((membership.resume().ok()?, membership)));
+            let Some((heard, membership)) = resumed else {
+                evicted.push(id.to_owned());
+                continue;
+            };
+            let mut guest = Guest {
+                membership,
+                assignor: assignor(classic.protocol()).unwrap_or_default(),
+                topics: member.topics.clone(),
+                share: BTreeSet::new(),
+                told: assigned,
+                in_hand: in_use,
+                leaving: BTreeSet::new(),
+            };
+            guest.apply(heard);
+            self.guests.insert(member.number, guest);
+        }
+        evicted
+    }
+
+    /// Returns what is stored about a member, if it has been part of an assignment.
+    pub(crate) fn snapshot(&self, member: &Member) -> Option<StoredGuest> {
+        let Guest { membership, told, in_hand, .. } = self.guests.get(&member.number)?;
+        Some(StoredGuest { owner: membership.id(), assigned: told.clone(), in_use: in_hand.clone() })
     }
 
     /// Shares out among the clients of a new generation, each by its name; `None` as long as that had better wait.
@@ -238,6 +277,11 @@ impl Guest {
     fn listen(&mut self) -> Result<bool> {
         let heard = self.membership.sync()?;
         let is_news = !heard.assigned.is_empty() || !heard.revoke.is_empty();
+        self.apply(heard);
+        Ok(is_news)
+    }
+
+    fn apply(&mut self, heard: Heartbeat) {
         self.share.extend(heard.assigned);
         let mut given_up = Vec::new();
         for place in heard.revoke {
@@ -249,7 +293,6 @@ impl Guest {
             }
         }
         self.membership.release(&given_up);
-        Ok(is_news)
     }
 
     fn wanted(&self, ids: &BTreeMap<String, TopicId>) -> BTreeSet<TopicId> {

@@ -48,6 +48,8 @@ mod group_tests;
 #[cfg(test)]
 mod group_model_tests;
 #[cfg(test)]
+mod group_store_tests;
+#[cfg(test)]
 mod permission_tests;
 #[cfg(test)]
 mod quota_tests;

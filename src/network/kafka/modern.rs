@@ -14,7 +14,8 @@ use crate::group::Groups;
 use crate::group::coordinator::Heartbeat;
 use crate::group::errand::Arrival;
 use crate::group::live::Membership;
-use crate::group::member::JoinSpec;
+use crate::group::member::{JoinSpec, MemberId};
+use crate::group::stored::ConsumerMember;
 use crate::group::topics::TopicIdPartition;
 use crate::registry::Registry;
 
@@ -22,7 +23,11 @@ use super::classic::{Client, ENTRY_BYTES, MEMBERS_MAX};
 
 /// Members of one group, by what they are called.
 #[derive(Debug, Default)]
-pub(crate) struct Modern(BTreeMap<String, Member>);
+pub(crate) struct Modern {
+    members: BTreeMap<String, Member>,
+    /// Whether the state to be stored may have changed since [`take_changed`](Self::take_changed).
+    is_changed: bool,
+}
 
 /// A client, and what it was told.
 #[derive(Debug)]
@@ -42,6 +47,8 @@ pub(crate) struct Member {
     told: BTreeSet<TopicIdPartition>,
     /// What it has yet to give up.
     leaving: BTreeSet<TopicIdPartition>,
+    /// Whether it may have missed its last assignment, which the next response then repeats.
+    needs_assignment: bool,
 }
 
 /// What a heartbeat says. What has not changed may be left out.
@@ -85,9 +92,61 @@ pub(crate) enum Fence {
 pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
 
 impl Modern {
+    /// Restores the stored members whose leases have not run out, and takes their `owners` out of the map.
+    pub(crate) fn restore(
+        stored: BTreeMap<String, ConsumerMember>,
+        owners: &mut BTreeMap<MemberId, Arc<Membership>>,
+    ) -> Self {
+        let restore = |(id, stored): (String, ConsumerMember)| {
+            let membership = owners.remove(&stored.owner)?;
+            let heard = membership.resume().ok()?;
+            let mut member = Member {
+                membership,
+                instance: stored.instance,
+                client: Client { id: stored.client_id, host: stored.client_host },
+                topics: stored.topics,
+                topics_version: None,
+                epoch: stored.epoch,
+                last_epoch: stored.previous_epoch,
+                share: BTreeSet::new(),
+                told: stored.in_use,
+                leaving: BTreeSet::new(),
+                needs_assignment: true,
+            };
+            member.apply(heard);
+            Some((id, member))
+        };
+        Self { members: stored.into_iter().filter_map(restore).collect(), is_changed: true }
+    }
+
+    /// Returns the state to be stored.
+    pub(crate) fn snapshot(&self) -> BTreeMap<String, ConsumerMember> {
+        let snapshot = |member: &Member| ConsumerMember {
+            owner: member.membership.id(),
+            instance: member.instance.clone(),
+            client_id: member.client.id.clone(),
+            client_host: member.client.host.clone(),
+            topics: member.topics.clone(),
+            epoch: member.epoch,
+            previous_epoch: member.last_epoch,
+            in_use: &member.told | &member.leaving,
+        };
+        self.members.iter().map(|(id, member)| (id.clone(), snapshot(member))).collect()
+    }
+
+    /// Returns whether the state to be stored may have changed since the last call.
+    pub(crate) fn take_changed(&mut self) -> bool {
+        std::mem::take(&mut self.is_changed)
+    }
+
+    /// Notes that a member got an error in place of its last response.
+    pub(crate) fn repeat_assignment(&mut self, id: &str) {
+        self.members.get_mut(id).into_iter().for_each(|member| member.needs_assignment = true);
+    }
+
     /// Whether there are none.
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.members.is_empty()
     }
 
     /// Roughly the memory that they take.
@@ -95,12 +154,12 @@ impl Modern {
         let topics = |member: &Member| member.topics.iter().map(|topic| topic.len() + ENTRY_BYTES).sum::<usize>();
         let names =
             |member: &Member| member.client.id.len() + member.instance.as_ref().map_or(0, |name| 2 * name.len());
-        self.0.iter().map(|(id, member)| id.len() + names(member) + topics(member) + ENTRY_BYTES).sum()
+        self.members.iter().map(|(id, member)| id.len() + names(member) + topics(member) + ENTRY_BYTES).sum()
     }
 
     /// All of them, by what they are called.
     pub(crate) fn members(&self) -> impl ExactSizeIterator<Item = (&str, &Member)> {
-        self.0.iter().map(|(id, member)| (&**id, member))
+        self.members.iter().map(|(id, member)| (&**id, member))
     }
 
     /// A member joins or lives; says what it has, and hears what it should have.
@@ -114,17 +173,17 @@ impl Modern {
         group: &str,
         beat: Beat,
     ) -> Result<Result<Heard, Fence>> {
-        if !self.0.contains_key(&beat.member) {
+        if !self.members.contains_key(&beat.member) {
             if beat.epoch != 0 {
                 return Ok(Err(Fence::UnknownMember));
             }
             let (Some(topics), Some(rebalance_timeout)) = (beat.topics.clone(), beat.rebalance_timeout) else {
                 return Ok(Err(Fence::Incomplete));
             };
-            if beat.instance.is_some() && self.0.values().any(|member| member.instance == beat.instance) {
+            if beat.instance.is_some() && self.members.values().any(|member| member.instance == beat.instance) {
                 return Ok(Err(Fence::InstanceInUse));
             }
-            if self.0.len() >= MEMBERS_MAX {
+            if self.members.len() >= MEMBERS_MAX {
                 return Ok(Err(Fence::Full));
             }
             let spec = JoinSpec {
@@ -148,18 +207,21 @@ impl Modern {
                 share: BTreeSet::new(),
                 told: BTreeSet::new(),
                 leaving: BTreeSet::new(),
+                needs_assignment: false,
             };
-            self.0.insert(beat.member.clone(), member);
+            self.members.insert(beat.member.clone(), member);
         }
-        let member = self.0.get_mut(&beat.member).expect("it was there, or has just joined");
+        let member = self.members.get_mut(&beat.member).expect("it was there, or has just joined");
         if ![0, member.epoch, member.last_epoch].contains(&beat.epoch) {
             return Ok(Err(Fence::Epoch));
         }
-        let id = beat.member.clone();
-        match member.hear(registry, beat) {
+        let (id, epoch, is_update) = (beat.member.clone(), beat.epoch, beat.is_update());
+        let heard = member.hear(registry, beat);
+        self.is_changed |= is_update || !heard.as_ref().is_ok_and(|heard| heard.is_unchanged(epoch));
+        match heard {
             Ok(heard) => Ok(Ok(heard)),
             Err(Error::Evicted { .. }) => {
-                self.0.remove(&id);
+                self.members.remove(&id);
                 Ok(Err(Fence::UnknownMember))
             }
             Err(error) => Err(error),
@@ -171,7 +233,8 @@ impl Modern {
     /// # Errors
     /// [`Fence::UnknownMember`].
     pub(crate) fn leave(&mut self, id: &str, is_for_good: bool) -> Result<(), Fence> {
-        let member = self.0.remove(id).ok_or(Fence::UnknownMember)?;
+        let member = self.members.remove(id).ok_or(Fence::UnknownMember)?;
+        self.is_changed = true;
         if is_for_good {
             member.membership.dismiss();
         }
@@ -183,16 +246,32 @@ impl Modern {
     /// # Errors
     /// [`Fence`].
     pub(crate) fn check(&self, id: &str, epoch: i32) -> Result<&Member, Fence> {
-        let member = self.0.get(id).ok_or(Fence::UnknownMember)?;
+        let member = self.members.get(id).ok_or(Fence::UnknownMember)?;
         if member.epoch == epoch { Ok(member) } else { Err(Fence::Epoch) }
     }
 
     /// Takes out who is late, though nobody polls.
     pub(crate) fn tick(&mut self) {
-        if let Some(member) = self.0.values().next() {
+        if let Some(member) = self.members.values().next() {
             member.membership.tick();
         }
-        self.0.retain(|_, member| member.membership.is_here());
+        let before = self.members.len();
+        self.members.retain(|_, member| member.membership.is_here());
+        self.is_changed |= self.members.len() != before;
+    }
+}
+
+impl Beat {
+    /// Returns whether the request carries more than a sign of life.
+    pub(crate) fn is_update(&self) -> bool {
+        self.epoch == 0 || self.topics.is_some() || self.owned.is_some()
+    }
+}
+
+impl Heard {
+    /// Returns whether the response tells a member with this epoch nothing new.
+    pub(crate) fn is_unchanged(&self, epoch: i32) -> bool {
+        self.epoch == epoch && self.share.is_none()
     }
 }
 
@@ -202,6 +281,7 @@ impl Member {
         let joins = beat.epoch == 0;
         // Who says everything does not know whether it was heard, nor what it has missed.
         let may_not_know = joins || beat.epoch != self.epoch || (beat.topics.is_some() && beat.owned.is_some());
+        let may_not_know = std::mem::take(&mut self.needs_assignment) || may_not_know;
         // Who joins has nothing in hand.
         if let Some(owned) = if joins { Some(BTreeSet::new()) } else { beat.owned } {
             let (stays, given_up) = self.leaving.iter().partition(|place| owned.contains(place));
@@ -221,7 +301,8 @@ impl Member {
         }
         let epoch = self.listen()?;
         if epoch != self.epoch {
-            (self.last_epoch, self.epoch) = (self.epoch, epoch);
+            // The client's own epoch stays valid, however many responses it misses.
+            (self.last_epoch, self.epoch) = (if joins { self.epoch } else { beat.epoch }, epoch);
         }
         let share = (may_not_know || self.told != self.share).then(|| self.share.clone());
         self.told.clone_from(&self.share);
@@ -231,16 +312,19 @@ impl Member {
     /// Hears what the group has for it. Its epoch.
     fn listen(&mut self) -> Result<i32> {
         loop {
-            let Heartbeat { generation, assigned, revoke } = self.membership.sync()?;
-            if assigned.is_empty() && revoke.is_empty() {
-                return Ok(i32::try_from(generation).unwrap_or(i32::MAX).saturating_add(1));
+            let heard = self.membership.sync()?;
+            if heard.assigned.is_empty() && heard.revoke.is_empty() {
+                return Ok(i32::try_from(heard.generation).unwrap_or(i32::MAX).saturating_add(1));
             }
-            self.share.extend(assigned);
-            revoke.iter().for_each(|place| _ = self.share.remove(place));
-            let (in_hand, unheard_of): (Vec<_>, Vec<_>) =
-                revoke.into_iter().partition(|place| self.told.contains(place));
-            self.leaving.extend(in_hand);
-            self.membership.release(&unheard_of);
+            self.apply(heard);
         }
+    }
+
+    fn apply(&mut self, Heartbeat { assigned, revoke, .. }: Heartbeat) {
+        self.share.extend(assigned);
+        revoke.iter().for_each(|place| _ = self.share.remove(place));
+        let (in_hand, unheard_of): (Vec<_>, Vec<_>) = revoke.into_iter().partition(|place| self.told.contains(place));
+        self.leaving.extend(in_hand);
+        self.membership.release(&unheard_of);
     }
 }

@@ -217,7 +217,7 @@ impl Session {
     /// A thing that the broker has one of, such as a coordinator's state; made by whoever comes first, gone with the
     /// broker. It must not hold a `Session`, and `make` must not ask for another such thing.
     pub(crate) fn of_broker<T: Any + Send + Sync>(&self, make: impl FnOnce() -> T) -> Arc<T> {
-        self.served.things.one(make)
+        self.served.of_broker(make)
     }
 
     /// Keeps something alive for the connection's next request, which would have to open it again, instead of what was
@@ -397,6 +397,11 @@ impl Served {
         self.nodes.as_ref()
     }
 
+    /// As [`Session::of_broker`].
+    pub(crate) fn of_broker<T: Any + Send + Sync>(&self, make: impl FnOnce() -> T) -> Arc<T> {
+        self.things.one(make)
+    }
+
     /// As [`Session::blocking`].
     pub(crate) async fn blocking<R: Send>(&self, work: impl FnOnce() -> R + Send) -> R {
         let (mut work, mut done) = (Some(work), None);
@@ -444,6 +449,8 @@ pub(crate) struct Limits {
     pub(crate) wait: Duration,
     /// Whether a topic may be asked to have more replicas than the one that there is: it gets one.
     pub(crate) any_replication_factor: bool,
+    /// Kafka's `group.initial.rebalance.delay.ms`.
+    pub(crate) initial_rebalance_delay: Duration,
 }
 
 impl Default for Limits {
@@ -454,6 +461,7 @@ impl Default for Limits {
             unpacked_bytes: 512 << 20,
             wait: Duration::from_secs(5 * 60),
             any_replication_factor: false,
+            initial_rebalance_delay: Duration::ZERO,
         }
     }
 }

@@ -139,7 +139,7 @@ pub(super) async fn txn_offset_commit(
     let claim = Claim { name: &request.transactional_id, id: request.producer_id, epoch: request.producer_epoch };
     let mut commits = Vec::new();
     let mut topics: Vec<_> = request.topics.iter().map(|topic| note(session, topic, &mut commits)).collect();
-    let code = match may_commit(session, &request) {
+    let code = match may_commit(session, &request).await {
         Ok(()) => {
             with(session, claim.name, |book| book.commit_later(session.broker(), claim, &request.group_id, commits))
                 .await
@@ -182,7 +182,7 @@ fn note(
 }
 
 /// Whether a member of a group may still commit for it. Who does not say to be one is not asked.
-fn may_commit(session: &Session, request: &TxnOffsetCommitRequest<'_>) -> Result<(), i16> {
+async fn may_commit(session: &Session, request: &TxnOffsetCommitRequest<'_>) -> Result<(), i16> {
     check(session, Operation::Read, &Resource::group(&*request.group_id))?;
     if request.group_id.is_empty() {
         return Err(error_code::INVALID_GROUP_ID);
@@ -190,7 +190,8 @@ fn may_commit(session: &Session, request: &TxnOffsetCommitRequest<'_>) -> Result
     if request.generation_id < 0 && request.member_id.is_empty() {
         return Ok(());
     }
-    let group = ClientGroups::of(session).find(&request.group_id).ok_or(error_code::ILLEGAL_GENERATION)?;
+    let groups = ClientGroups::loaded(session).await.map_err(|error| super::groups::code(&error))?;
+    let group = groups.find(&request.group_id).ok_or(error_code::ILLEGAL_GENERATION)?;
     let instance = request.group_instance_id.as_deref();
     let caller = Caller { member: &request.member_id, instance, generation: request.generation_id };
     // Nothing for now: that is allowed to whoever may commit something.

@@ -28,6 +28,7 @@ impl Scene {
             client: Client::default(),
             session_timeout: SESSION,
             rebalance_timeout: REBALANCE,
+            initial_delay: Duration::ZERO,
             protocol_type: "consumer".into(),
             protocols: vec![("range".into(), b"orders".to_vec())],
             topics: BTreeSet::new(),
