@@ -152,7 +152,10 @@ impl Joined {
             Some(since) => topic.partition(place.1)?.log().offset_of(since, Default::default())?,
         });
         // In a cluster the coordinator does this when it hears where the member began.
-        if let Part::Here(member) = &**self.member() {
+        // Like a commit, it must not outlive the records before it.
+        if let Part::Here(member) = &**self.member()
+            && topic.partition(place.1)?.log().sync_to(offset).is_ok()
+        {
             member.offsets().note_start(&self.spec.name, place, offset);
         }
         Ok(offset)

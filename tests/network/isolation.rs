@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use headwater::time::Clock;
 use headwater::{
-    Broker, Consumer, ConsumerBuilder, IsolationLevel, Port, Queue, Record, Retention, Start, Timestamp, Topic,
+    Broker, Consumer, ConsumerBuilder, IsolationLevel, OnDamage, Port, Queue, Record, Retention, Start, Timestamp,
+    Topic,
 };
 
 use crate::cluster;
 use crate::support::{
-    PATIENCE, SMALL, builder_on, close, directory, joined, machine, open_dir, open_on, partition_of, until,
+    DATA, PATIENCE, SMALL, builder_on, close, directory, joined, machine, open_dir, open_on, partition_of, until,
 };
 use crate::transactions::{Loader, Reader};
 
@@ -97,6 +98,50 @@ fn read_committed_skips_aborted_records_and_stops_at_the_last_stable_offset() {
     let port = restarted.listen("127.0.0.1:0").expect("a port");
     second.nodes = vec![port.addr()];
     assert_eq!((second.end(true), poll_now(&mut again)), (0, vec![7, 8]));
+}
+
+#[test]
+fn corrupt_abort_marker_does_not_let_the_next_commit_count_for_aborted_records() {
+    let fs = machine();
+    let broker = open_on(&fs);
+    let (topic, port, mut loader) = set_up(&broker, MINUTE);
+    transact(&mut loader, &[0], false);
+    transact(&mut loader, &[2], true);
+    let segment = format!("{DATA}/topics/{}-0/{:020}.log", topic.id(), 0);
+    drop((topic, port));
+    close(broker);
+    // The length of the marker's key, version 0, type 0 (abort), and the length of its value.
+    let key = |bytes: &[u8]| bytes.windows(6).position(|window| window == [8, 0, 0, 0, 0, 12]).expect("a marker");
+    fs.corrupt(segment, |bytes| {
+        let at = key(bytes);
+        bytes[at + 4] ^= 1;
+    })
+    .expect("the segment");
+
+    let read = |policy| {
+        let broker = builder_on(&fs).on_damage(policy).open().expect("a broker");
+        let mut reader = committed(broker.reader(Start::Earliest).topics(["t"]));
+        let batch = reader.poll(Duration::ZERO).map_err(|error| error.kind())?.expect("a batch");
+        let skipped: u64 = batch.skipped().iter().map(|damage| damage.to - damage.from).sum();
+        Ok((batch.iter().map(|record| number(record.value())).collect::<Vec<_>>(), skipped))
+    };
+    assert_eq!(read(OnDamage::Refuse), Err("damaged"));
+    assert_eq!(read(OnDamage::Skip), Ok((vec![2], 2)));
+}
+
+#[test]
+fn open_transaction_that_nothing_can_end_is_an_error() {
+    let fs = machine();
+    let broker = open_on(&fs);
+    let (_topic, _port, mut loader) = set_up(&broker, MINUTE);
+    transact(&mut loader, &[0], false);
+    transact(&mut loader, &[2], true);
+    write(&mut loader, &[4]);
+    // Without its broker a topic has no coordinator, as in a build without the feature `network`.
+    let topic = open_on(&fs.crash(0)).topic("t").open().expect("there");
+    let mut reader = committed(topic.consumer(Start::Earliest));
+    assert_eq!(poll_now(&mut reader), [2]);
+    assert_eq!(reader.poll(Duration::ZERO).expect_err("it would wait for ever").kind(), "unsupported");
 }
 
 #[test]

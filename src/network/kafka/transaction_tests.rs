@@ -15,9 +15,11 @@ use std::time::Duration;
 use crate::batch::header::{ATTRIBUTES_AT, CRC_AT, TRANSACTIONAL_BIT, crc_of, put_field};
 use crate::batch::{BatchView, ProducerStamp};
 use crate::broker::Broker;
-use crate::config::{Start, TopicConfig, Want};
+use crate::config::{CleanupPolicy, Start, TopicConfig, Want};
 use crate::fs::Simulated;
 use crate::fs::simulated::{Fault, FaultKind};
+use crate::isolation::IsolationLevel;
+use crate::record::Record;
 use crate::time::Clock;
 use crate::types::{Timestamp, TopicId, TopicName};
 
@@ -198,7 +200,7 @@ trait AndSend {
 impl AndSend for crate::topic_builder::TopicBuilder {
     fn and_send(self, value: &str) {
         let topic = self.open().expect("opens");
-        topic.producer().expect("a producer").send(crate::record::Record::new(value)).map(drop).expect("sent");
+        topic.producer().expect("a producer").send(Record::new(value)).map(drop).expect("sent");
     }
 }
 
@@ -508,4 +510,48 @@ fn a_producer_that_had_no_answer_begins_again_as_whom_it_was_and_nobody_else_doe
     // Another has its name.
     Loader::begin(&session);
     assert_eq!(renew(&renewed), fenced);
+}
+
+/// Kafka's log cleaner removes aborted records first and their marker later. A client that is told of an aborted
+/// transaction hides its producer's batches until it meets that marker.
+#[test]
+fn aborted_transaction_is_reported_only_with_its_data_and_pruned_with_its_marker() {
+    let (machine, clock) = (Simulated::new(7), Clock::manual(Timestamp(1_000_000)));
+    let open = |machine: &Simulated| {
+        Broker::builder().fs(machine.clone()).data_dir("/data").min_free_bytes(0).clock(clock.clone()).open()
+    };
+    let broker = open(&machine).expect("opens");
+    let hour = Duration::from_secs(3600);
+    let config = TopicConfig {
+        cleanup_policy: CleanupPolicy::Compact,
+        segment_age: hour,
+        delete_retention: hour,
+        min_dirty_percent: 0,
+        ..TopicConfig::default()
+    };
+    let topic = broker.topic("t").config(config).create().expect("created");
+    let send = |key: &str| topic.producer().expect("a producer").send(Record::new(key).key(key)).expect("sent");
+    let session = Session::for_test(&broker);
+    let mut loader = Loader::begin(&session);
+    send("first");
+    loader.load(&session, &["no"], false);
+    loader.load(&session, &["a"], true);
+    // It keeps the segment from before compaction.
+    let slow = topic.consumer(Start::Earliest).isolation_level(IsolationLevel::ReadCommitted).max_poll_records(1);
+    let mut slow = slow.build().expect("a consumer");
+    assert!(slow.poll(Duration::ZERO).expect("a poll").is_some());
+
+    let aborted = |broker: &Broker| Transactions::open(broker).expect("they are").aborted((topic.id(), 0), 0..9).len();
+    let mut counts = Vec::new();
+    for _ in 0..4 {
+        send("last");
+        clock.advance(2 * hour);
+        broker.housekeep().expect("a pass");
+        assert_eq!(read(&session, COMMITTED)[..2], ["first", "a"]);
+        counts.push(aborted(&broker));
+    }
+    assert_eq!((counts[0], counts[3]), (1, 0), "{counts:?}");
+    let next = slow.poll(Duration::ZERO).expect("a poll").expect("a record");
+    assert_eq!(next.iter().next().map(|record| record.value()), Some(&b"a"[..]));
+    assert_eq!(aborted(&open(&machine.crash(0)).expect("opens")), 0);
 }
