@@ -100,7 +100,7 @@ fn a_group_that_reads_a_quiet_topic_for_weeks_loses_nothing_when_the_program_is_
     world.clock.advance(Duration::from_millis(1));
     let end = world.offsets.journal().end();
     assert_eq!(world.expire(&[]), 1);
-    assert_eq!(world.offsets.journal().end() - end, 2, "until when it was alive is forgotten too");
+    assert_eq!(world.offsets.journal().end() - end, 3, "a resume point; the commit and the alive entry go");
     let (_, world) = world.again(&fs);
     assert_eq!(world.offset("quiet", 0), None);
 }

@@ -139,6 +139,11 @@ impl TransactionScan {
             }
         }
         self.cursor = Some(cursor).filter(|cursor| log.remote().is_some() || cursor.awaits_repair());
+        if read < bytes && log.settings().compacts() && log.remote().is_none() {
+            // Since an earlier call, compaction may have removed an open transaction and then its marker.
+            let removed = self.open.extract_if(.., |id, batches| !may_have_batches(log, *id, batches));
+            removed.flat_map(|(_, batches)| batches).for_each(|offsets| self.empty.insert(offsets));
+        }
         Ok(read >= bytes)
     }
 
@@ -168,4 +173,19 @@ impl TransactionScan {
         self.in_doubt.extend(batches.map(|offsets| InDoubt { offsets, damage: Arc::clone(damage), may_skip }));
         self.next = self.next.max(damage.to);
     }
+}
+
+/// Returns false only if the log can be read, and has no transactional batch of the producer left in these ranges.
+fn may_have_batches(log: &Arc<Log>, producer_id: i64, batches: &[Range<Offset>]) -> bool {
+    let is_left = |offsets: &Range<Offset>| -> Result<bool> {
+        let mut cursor = Cursor::new(Arc::clone(log), offsets.start);
+        while let Some(fetched) = cursor.next(offsets.end)? {
+            let header = *fetched.batch()?.header();
+            if header.is_transactional() && header.producer_id == producer_id {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    };
+    batches.iter().any(|offsets| is_left(offsets).unwrap_or(true))
 }

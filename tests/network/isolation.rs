@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use headwater::time::Clock;
 use headwater::{
-    Broker, Consumer, ConsumerBuilder, IsolationLevel, OnDamage, Port, Queue, Record, Retention, Start, Timestamp,
-    Topic,
+    Broker, CleanupPolicy, Consumer, ConsumerBuilder, IsolationLevel, OnDamage, Port, Queue, Record, Retention, Start,
+    Timestamp, Topic, TopicConfig,
 };
 
 use crate::cluster;
@@ -127,6 +127,29 @@ fn corrupt_abort_marker_does_not_let_the_next_commit_count_for_aborted_records()
     };
     assert_eq!(read(OnDamage::Refuse), Err("damaged"));
     assert_eq!(read(OnDamage::Skip), Ok((vec![2], 2)));
+}
+
+#[test]
+fn waiting_reader_continues_after_compaction_removed_the_transaction_and_its_marker() {
+    let clock = Clock::manual(Timestamp(1_000_000));
+    let broker = builder_on(&machine()).clock(clock.clone()).open().expect("a broker");
+    let (topic, _port, mut loader) = set_up(&broker, MINUTE);
+    write(&mut loader, &[0]);
+    let mut reader = committed(topic.consumer(Start::Earliest));
+    assert_eq!((reader.lag(), poll_now(&mut reader)), (0, vec![]));
+    assert_eq!(loader.end(false), 0);
+    let compact = |config: &mut TopicConfig| {
+        (config.cleanup_policy, config.min_dirty_percent) = (CleanupPolicy::Compact, 0);
+        (config.segment_age, config.delete_retention) = (MINUTE, MINUTE);
+    };
+    topic.alter(compact).expect("altered");
+    for number in 1..=4_u32 {
+        let bytes = number.to_be_bytes();
+        topic.producer().expect("a producer").send(Record::new(&bytes).key(&bytes)).expect("sent");
+        clock.advance(2 * MINUTE);
+        broker.housekeep().expect("a pass");
+    }
+    assert_eq!((poll_now(&mut reader), committed(topic.consumer(Start::Earliest)).lag()), (vec![1, 2, 3, 4], 4));
 }
 
 #[test]
