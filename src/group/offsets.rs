@@ -207,7 +207,10 @@ impl Offsets {
         };
         for (key, committed) in commits {
             let (from, offset) = (committed.offset, index.next_readable(log, committed.offset, usize::MAX));
-            if offset == from || from >= log.start() && !log.has_segment_between(from, offset) {
+            // When space is short, housekeeping also deletes an active segment that every group has passed.
+            let frees_segment =
+                || log.has_segment_between(from, offset) || offset == log.end() && log.is_short_of_space();
+            if offset == from || from >= log.start() && !frees_segment() {
                 continue;
             }
             log.sync_to(offset)?;
