@@ -152,6 +152,18 @@ impl LogWriter {
         Ok(true)
     }
 
+    /// Allocates a little of the last segment for a small append, whatever `min_free_bytes` and the disk budget say. It
+    /// often needs no space: a restart only forgets which blocks the segment has. A failure is left to the append.
+    #[cfg(feature = "network")]
+    pub(crate) fn allocate_beyond_limits(&mut self) {
+        const SMALL_APPEND: usize = 512;
+        let Some(current) = &mut self.current else { return };
+        let Some(lacking) = current.lacks(SMALL_APPEND) else { return };
+        let _ = [16 << 10, 1 << 10]
+            .into_iter()
+            .any(|bytes: u64| current.reserve(lacking.start..lacking.end.min(lacking.start + bytes)).is_ok());
+    }
+
     /// Where the next batch goes.
     #[cfg(feature = "network")]
     pub(crate) fn end(&self) -> Offset {

@@ -11,6 +11,7 @@ mod simulation;
 
 mod acks;
 mod atomic;
+mod full_disk;
 mod groups;
 mod operations;
 mod placement;

@@ -26,6 +26,7 @@ pub(crate) mod seats;
 pub(crate) mod recovery;
 pub(crate) mod rules;
 pub(crate) mod shard;
+pub(crate) mod start_reserve;
 pub(crate) mod node;
 pub(crate) mod outline;
 pub(crate) mod decision;

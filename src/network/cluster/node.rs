@@ -27,6 +27,7 @@ use crate::network::cluster::rules::Rules;
 use crate::network::cluster::seats::Seats;
 use crate::network::cluster::settings::Cluster;
 use crate::network::cluster::shard::Shard;
+use crate::network::cluster::start_reserve;
 use crate::network::peer::{CallError, Failure, Hello, Lane, Peers, Refusal};
 use crate::network::raft::checkpoint::Member;
 use crate::network::raft::machine::{Ledger, Machine};
@@ -171,6 +172,7 @@ impl Node {
             for shard in 0..identity.shards {
                 check_checkpoint(&*home.fs, &home.dir, shard, wal.extent(shard).purged)?;
             }
+            start_reserve::adjust(home);
             if identity.is_alone {
                 stand_alone(home, &wal, &identity, &self.settings)?;
                 identity.remote.clear();

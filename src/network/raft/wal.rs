@@ -52,6 +52,13 @@ pub(crate) enum Note {
     Moved(Entry),
 }
 
+impl Note {
+    /// Tells whether a new leader needs this to take office: a vote, its first entry, or the removal of older ones.
+    fn is_for_election(&self) -> bool {
+        matches!(self, Self::Vote(_) | Self::Cut(_) | Self::Entry(Entry { payload: openraft::EntryPayload::Blank, .. }))
+    }
+}
+
 /// The log of a node.
 #[derive(Debug)]
 pub(crate) struct Wal {
@@ -406,7 +413,13 @@ impl State {
 
     fn write(&mut self, waiting: &mut Vec<(ShardId, Note)>) -> Result<Offset> {
         let (count, max_timestamp) = (self.batch.count(), self.batch.max_timestamp());
-        let appended = self.writer.append(Appending { bytes: self.batch.seal(), count, max_timestamp });
+        let bytes = self.batch.seal();
+        let mut appended = self.writer.append(Appending { bytes, count, max_timestamp });
+        // Without an election nothing can be read, and nothing be deleted to make room.
+        if appended.as_ref().is_err_and(Error::is_full) && waiting.iter().all(|(_, note)| note.is_for_election()) {
+            self.writer.allocate_beyond_limits();
+            appended = self.writer.append(Appending { bytes, count, max_timestamp });
+        }
         self.batch.clear();
         let base = appended?;
         for (at, (shard, note)) in (base..).zip(waiting.drain(..)) {
