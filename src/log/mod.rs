@@ -164,7 +164,7 @@ impl Log {
             is_new: spec.is_new,
         };
         let recovered = recovery::recover(site)?;
-        alert(&spec.alerts, &recovered.report);
+        alert(&spec, &recovered.report);
         let frozen = recovered.tail.as_ref().filter(|tail| tail.is_frozen).map(|tail| tail.header.base_offset);
         let tail = match recovered.tail {
             None => None,
@@ -688,8 +688,9 @@ impl Watcher for Log {
     }
 }
 
-/// Raises an alert for everything in a recovery that may have cost records. A half-written last batch is routine.
-fn alert(alerts: &Alerts, report: &RecoveryReport) {
+/// Raises an alert for everything in a recovery that may have cost records. A half-written last batch is routine,
+/// and so is the unsynced segment of a replica, whose records the cluster still has.
+fn alert(LogSpec { alerts, is_replica, .. }: &LogSpec, report: &RecoveryReport) {
     let RecoveryReport { partition, end_offset, torn, quarantined, skipped, corrupt, rebuilt, .. } = report;
     for path in rebuilt {
         alerts.tell_and_keep(Alert::FileRebuilt { partition: partition.clone(), path: path.clone() });
@@ -697,7 +698,9 @@ fn alert(alerts: &Alerts, report: &RecoveryReport) {
     for damage in skipped.iter().chain(corrupt) {
         alerts.tell_and_keep(Alert::CorruptionFound { damage: Arc::new(damage.clone()) });
     }
-    if let Some(torn) = torn.as_ref().filter(|torn| torn.segments_removed > 0 || !quarantined.is_empty()) {
+    if let Some(torn) =
+        torn.as_ref().filter(|torn| (torn.segments_removed > 0 && !is_replica) || !quarantined.is_empty())
+    {
         alerts.tell_and_keep(Alert::LogTruncated {
             partition: partition.clone(),
             end_offset: *end_offset,
