@@ -134,7 +134,7 @@ pub(crate) fn case(bases: &[Base], seed: u64, tally: &Tally) -> Result<(), Strin
     ]);
     let on_damage = random.pick(&[OnDamage::Refuse, OnDamage::Refuse, OnDamage::Skip, OnDamage::Quarantine]);
     let what = apply(&fs, change, path, &of_kind, &mut random).map_err(|error| error.to_string())?;
-    let looked = look(&fs, base, kind, change, on_damage, &mut random, tally);
+    let looked = look(&fs, base, kind, on_damage, &mut random, tally);
     looked.map_err(|problem| format!("{what}, {on_damage:?}, closed: {}: {problem}", base.is_closed))
 }
 
@@ -197,7 +197,6 @@ fn look(
     fs: &Simulated,
     base: &Base,
     kind: Kind,
-    change: Change,
     on_damage: OnDamage,
     random: &mut Random,
     tally: &Tally,
