@@ -294,9 +294,11 @@ fn members_of_a_killed_process_do_not_delay_its_successor() {
     let node = open(&disk);
     node.topic("orders").partitions(2).create().expect("created");
     let old = join(&node);
+    // `kill` copies file by file, so the node must be idle. This commit waits for everything that the member has sent.
+    old.commit_offsets(old.positions()).expect("committed");
     let next = open(&disk.kill());
     until("the coordinator", || next.groups().is_ok());
-    assert_eq!(next.groups().expect("listed"), []);
+    assert_eq!(next.groups().expect("listed")[0].members, 0);
     let new = join(&next);
     assert_eq!((old.positions().len(), new.positions().len()), (2, 2));
     assert!(new.generation() > old.generation());
