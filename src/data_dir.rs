@@ -103,6 +103,9 @@ pub(crate) fn check(fs: &Arc<dyn Fs>, dir: &Path) -> Result<Meta> {
     }
     let partitions = partitions(&**fs, dir)?;
     let meta = Meta::open(Arc::clone(fs), dir.into())?;
+    if !meta.has_file() && seeded_bug!("missing_meta_ignored") {
+        return Ok(meta);
+    }
     let is_node = check_identity(&**fs, dir)?;
     let unlisted = unlisted(&**fs, dir, Some(&meta), partitions.as_deref().unwrap_or_default(), is_node)?;
     let salvage = "`headwater dump` can still read the records";

@@ -173,7 +173,9 @@ impl<'a> DirectoryCopy<'a> {
             let resyncs_before = self.resyncs();
             self.cut_state(deadline)?;
             let mut has_new_transactions = false;
-            self.for_each(is_plain, |copy| {
+            let is_cut_last =
+                |copy: &PartitionCopy<'_>| is_plain(copy) && !seeded_bug!("backup_records_before_offsets");
+            self.for_each(is_cut_last, |copy| {
                 copy.follow()?;
                 has_new_transactions |= copy.has_recent_transactions();
                 Ok(())
@@ -197,7 +199,8 @@ impl<'a> DirectoryCopy<'a> {
             let before = self.follow_transaction_log(PartitionCopy::catch_up)?;
             self.for_each(is_state, PartitionCopy::catch_up)?;
             self.for_each(is_transactional, PartitionCopy::follow)?;
-            if self.follow_transaction_log(PartitionCopy::follow)? == before {
+            if self.follow_transaction_log(PartitionCopy::follow)? == before || seeded_bug!("backup_transactions_move")
+            {
                 // The transaction log forgets an aborted transaction once retention or compaction has removed it. A copy
                 // that still had its records would show them as committed.
                 let mut is_outdated = false;
