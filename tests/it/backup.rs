@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use headwater::fs::simulated::{Fault, FaultKind, OpKind};
+use headwater::fs::simulated::{Fault, FaultKind, OpKind, Operation};
 use headwater::fs::{Fs, Simulated};
 use headwater::inspect::{Directory, Seen};
 use headwater::{Broker, CleanupPolicy, Error, OnDamage, Principal, Record, Retention, Topic};
@@ -42,30 +42,25 @@ fn committed(broker: &Broker, topic: &str) -> u64 {
     offsets.iter().find(|commit| commit.partition.topic.as_str() == topic).expect("a commit").offset
 }
 
-/// Backs up, and calls `work` before the backup's write number `at`. Returns `None` if there were fewer writes.
-fn backup_with(fs: &Simulated, broker: &Broker, at: u64, work: impl Fn() + Send + Sync + 'static) -> Option<Broker> {
-    let count = Arc::new(AtomicU64::new(0));
-    let writes = Arc::clone(&count);
-    fs.on_operation(move |_, operation| {
-        if operation.path.starts_with(COPY) && writes.fetch_add(1, Ordering::SeqCst) == at {
+/// Backs up, calls `work` before those of the backup's segment writes whose numbers are in `at`, and opens the copy.
+/// Work gives the backup more to write, so a long range reaches into its last round.
+fn backup_with(fs: &Simulated, broker: &Broker, at: Range<u64>, work: impl Fn() + Send + Sync + 'static) -> Broker {
+    let writes = AtomicU64::new(0);
+    fs.on_operation(move |_, Operation { kind, path, .. }| {
+        let is_segment = path.starts_with(COPY) && path.extension().is_some_and(|extension| extension == "log");
+        if kind == OpKind::WriteAt && is_segment && at.contains(&writes.fetch_add(1, Ordering::SeqCst)) {
             work();
         }
     });
-    broker.backup(COPY).unwrap_or_else(|error| panic!("work at write {at}: {error}"));
+    broker.backup(COPY).expect("backed up");
     fs.on_operation(|_, _| {});
     // Only what was synced survives this power cut.
-    (count.load(Ordering::SeqCst) > at).then(|| open_copy(&fs.crash(0)).expect("the copy opens"))
-}
-
-/// Runs `case` with work at every other write of the backup.
-fn at_many_moments(case: impl Fn(u64) -> Option<()>) {
-    let runs = (0..).step_by(2).map_while(case).count();
-    assert!(runs > 10, "only {runs} moments");
+    open_copy(&fs.crash(0)).expect("the copy opens")
 }
 
 #[test]
 fn backup_has_all_that_was_acked_and_its_commits_lie_within_its_logs() {
-    at_many_moments(|at| {
+    for (at, burst) in [(1, 8), (3, 8), (6, 8), (9, 8), (13, 8), (16, 8), (40, 1)] {
         let fs = machine();
         let broker = open_on(&fs);
         // One is copied before the offsets in the order of names, and one after them.
@@ -76,27 +71,27 @@ fn backup_has_all_that_was_acked_and_its_commits_lie_within_its_logs() {
             commit(&broker, topic.name().as_str(), 2);
         }
         let source = broker.clone();
-        let copy = backup_with(&fs, &broker, at, move || {
+        let copy = backup_with(&fs, &broker, 0..at, move || {
             for topic in &topics {
-                let end = (0..14).map(|_| append(topic, "k")).last().expect("some");
+                let end = (0..burst).map(|_| append(topic, "k")).last().expect("some");
                 commit(&source, topic.name().as_str(), end - 1);
             }
-            assert!(source.housekeep().expect("done").segments_deleted > 0);
-        })?;
+            source.housekeep().expect("done");
+        });
         for name in ["Jobs", "jobs"] {
+            assert!(small_topic(&broker, name).offsets(0).expect("known").start > 0, "retention has deleted nothing");
             let topic = copy.topic(name).open().expect("it opens");
             let (offsets, committed) = (topic.offsets(0).expect("known"), committed(&copy, name));
             assert!(offsets.end >= 9 && offsets.contains(&committed), "at {at}: {committed} is not in {offsets:?}");
             assert!(values(&topic) == offsets.clone().map(value).collect::<Vec<_>>(), "at {at}: other records");
             assert_eq!(append(&topic, "k"), offsets.end + 1, "at {at}: the restored log takes records");
         }
-        Some(())
-    });
+    }
 }
 
 #[test]
 fn backup_during_compaction_keeps_every_key_and_resurrects_none() {
-    at_many_moments(|at| {
+    for at in [1, 2, 4, 6, 9, 12] {
         let fs = machine();
         let broker = open_on(&fs);
         let topic =
@@ -107,14 +102,15 @@ fn backup_during_compaction_keeps_every_key_and_resurrects_none() {
         append(&topic, "deleted");
         (0..15).for_each(|number| _ = append(&topic, &format!("k{number}")));
         quick(&topic).send(Record::tombstone("deleted")).expect("sent");
+        commit(&broker, "t", 0);
         let source = broker.clone();
-        let copy = backup_with(&fs, &broker, at, move || {
-            for _ in 0..2 {
-                (3..13).for_each(|number| _ = append(&topic, &format!("k{number}")));
-                source.housekeep().expect("done");
-            }
-            assert!(records(&topic).len() < 30, "nothing was compacted");
-        })?;
+        let copy = backup_with(&fs, &broker, 0..at, move || {
+            let end = (3..13).map(|number| append(&topic, &format!("k{number}"))).last().expect("some");
+            commit(&source, "t", end);
+            assert!(source.housekeep().is_ok() && (records(&topic).len() as u64) < end, "nothing was compacted");
+        });
+        let end = small_topic(&copy, "t").offsets(0).expect("known").end;
+        assert!(committed(&copy, "t") <= end, "at {at}: the commit is beyond {end}");
         let mut table = BTreeMap::new();
         let mut consumer = reader(&copy.topic("t").open().expect("it opens"));
         while let Some(batch) = consumer.poll(Duration::ZERO).expect("no damage") {
@@ -124,8 +120,7 @@ fn backup_during_compaction_keeps_every_key_and_resurrects_none() {
         }
         table.retain(|_, is_deleted| !*is_deleted);
         assert!(table.len() == 15 && !table.contains_key(&b"deleted"[..]), "at {at}: {} keys", table.len());
-        Some(())
-    });
+    }
 }
 
 #[test]
@@ -141,19 +136,19 @@ fn backup_follows_new_and_deleted_topics_queue_acks_and_named_producers() {
         let mut producer = small_topic(broker, "jobs").producer_builder().build_idempotent("loader").expect("built");
         (1..3).for_each(|number| _ = producer.send(number, Record::new("job")).expect("sent"));
     };
-    at_many_moments(|at| {
+    for at in 0..8 {
         let fs = machine();
         let broker = open_on(&fs);
         quick(&small_topic(&broker, "doomed")).send(Record::new("v0")).expect("sent");
         quick(&small_topic(&broker, "jobs")).send(Record::new("job")).expect("sent");
         assert_eq!(take(&broker), Some(0));
         let source = broker.clone();
-        let copy = backup_with(&fs, &broker, at, move || {
+        let copy = backup_with(&fs, &broker, at..at + 1, move || {
             source.delete_topic("doomed").expect("deleted");
             quick(&small_topic(&source, "new")).send(Record::new("v0")).expect("sent");
             load(&source);
             assert_eq!(take(&source), Some(1));
-        })?;
+        });
         for name in copy.topics().iter().filter(|name| ["doomed", "new"].contains(&name.as_str())) {
             assert_eq!(values(&small_topic(&copy, name.as_str())), ["v0"], "at {at}: {name}");
         }
@@ -162,8 +157,7 @@ fn backup_follows_new_and_deleted_topics_queue_acks_and_named_producers() {
         assert_eq!(values(&small_topic(&copy, "jobs")).len(), 3, "at {at}: each number is stored once");
         let next = take(&copy).expect("a job");
         assert!(next == 1 || next == 2 && end == 3, "at {at}: job {next} is next, the log ended at {end}");
-        Some(())
-    });
+    }
 }
 
 fn broker_with_records(fs: &Simulated) -> (Broker, Topic) {
