@@ -199,8 +199,7 @@ impl<'a> DirectoryCopy<'a> {
             let before = self.follow_transaction_log(PartitionCopy::catch_up)?;
             self.for_each(is_state, PartitionCopy::catch_up)?;
             self.for_each(is_transactional, PartitionCopy::follow)?;
-            if self.follow_transaction_log(PartitionCopy::follow)? == before || seeded_bug!("backup_transactions_move")
-            {
+            if self.follow_transaction_log(PartitionCopy::follow)? == before {
                 // The transaction log forgets an aborted transaction once retention or compaction has removed it. A copy
                 // that still had its records would show them as committed.
                 let mut is_outdated = false;

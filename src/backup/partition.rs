@@ -319,8 +319,11 @@ impl<'a> PartitionCopy<'a> {
                 return Ok(());
             }
             let behind = window.next_whole(position, copy.end).map_err(failed)?;
-            // The broker may have written this frame, and those behind it, just now.
+            // The broker may have written this frame, and those behind it, just now. Then it was the end of the log.
             if copy.extend(self.files, (file, path), &mut self.seen)?.is_none() || copy.position > position {
+                if next.is_none() {
+                    return Ok(());
+                }
                 continue;
             }
             let synced_end = point.filter(|point| is_synced && point.segment == base && header.compacted.is_none());
