@@ -39,4 +39,5 @@ mod segment;
 mod skips;
 mod subscription;
 mod ticket;
+mod timers;
 mod topic;

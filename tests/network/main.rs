@@ -34,6 +34,7 @@ mod group_restart;
 mod hostile;
 mod isolation;
 mod login;
+mod model;
 mod observe;
 mod port;
 mod siege;
