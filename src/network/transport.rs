@@ -39,7 +39,7 @@ use crate::network::stream::{Encryption, Stream};
 use crate::quota::Measure;
 use crate::ring::Notify;
 use crate::sync::plain::Mutex;
-use crate::sync::{AtomicBool, AtomicU64, Ordering};
+use crate::sync::{AtomicU64, Ordering};
 use crate::time::Deadline;
 
 /// Connections that the system keeps until they are accepted.
@@ -145,7 +145,6 @@ impl Memory {
 pub(crate) struct Transport {
     runtime: Runtime,
     memory: Memory,
-    is_ended: Arc<AtomicBool>,
 }
 
 impl Transport {
@@ -158,7 +157,7 @@ impl Transport {
         let builder = &mut Builder::new_multi_thread();
         let builder = builder.worker_threads(cores.clamp(2, 4)).max_blocking_threads(BLOCKED_MAX + THREADS_SPARE);
         let runtime = builder.thread_name("headwater-network").enable_all().build()?;
-        Ok(Self { runtime, memory: Memory::new(memory), is_ended: Arc::default() })
+        Ok(Self { runtime, memory: Memory::new(memory) })
     }
 
     /// A door for one more port.
@@ -189,7 +188,7 @@ impl Transport {
     /// What requests may use of it.
     pub(crate) fn host(&self) -> Box<dyn Host> {
         let (blocked, computing) = (Semaphore::new(BLOCKED_MAX), Semaphore::new(1));
-        Box::new(Threads { blocked, computing, is_ended: Arc::clone(&self.is_ended) })
+        Box::new(Threads { blocked, computing })
     }
 
     /// Listens, and serves whoever comes, until the door is shut.
@@ -218,7 +217,6 @@ impl Transport {
 
     /// Ends everything, and waits for nothing: each task ends where it waits next.
     pub(crate) fn end(self) {
-        self.is_ended.store(true, Ordering::Release); // pairs with the Acquire in `Threads::run`
         self.runtime.shutdown_background();
     }
 }
@@ -229,7 +227,6 @@ struct Threads {
     blocked: Semaphore,
     /// The place for whoever takes the processor.
     computing: Semaphore,
-    is_ended: Arc<AtomicBool>,
 }
 
 impl Threads {
@@ -237,11 +234,9 @@ impl Threads {
     async fn run(&self, places: &Semaphore, work: &mut (dyn FnMut() + Send)) {
         let _place = places.acquire().await;
         tokio::task::block_in_place(work);
-        // Timers end with the runtime, and a task that asks one then panics. So this one goes no further.
-        // Acquire: pairs with the Release in `Transport::end`.
-        if self.is_ended.load(Ordering::Acquire) {
-            pending().await
-        }
+        // This thread may no longer be a worker, so the runtime can shut down under it, and a timer would then panic.
+        // After the yield the task continues on a worker, or is dropped with the runtime.
+        tokio::task::yield_now().await;
     }
 }
 
