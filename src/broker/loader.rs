@@ -1,7 +1,8 @@
 //! Opens what an earlier session left, so that it gets housekeeping although no client asks for it.
 //!
 //! Topics and committed offsets are opened lazily, which keeps opening a broker quick. The housekeeper sees only what is
-//! open, so its first pass opens every topic that has retention or compaction, and the offsets. They then stay open.
+//! open, so its first pass opens the offsets, every topic that has retention or compaction, and every topic that a group
+//! has committed in, whose lag is to be watched. They then stay open.
 
 use std::sync::{Arc, Weak};
 
@@ -13,6 +14,7 @@ use crate::group::Groups;
 use crate::group::offsets::OFFSETS_TOPIC;
 use crate::housekeeper::{Loader, has_cleanup};
 use crate::journal::Journal;
+use crate::meta::Entry;
 use crate::registry::Registry;
 use crate::sync::{AtomicBool, Ordering};
 
@@ -54,10 +56,18 @@ impl Loader for BrokerLoader {
         if self.is_node && !home.replication.get().is_some_and(|others| others.has_majority()) {
             return Ok(false);
         }
-        let mut failed = None;
-        for (name, entry) in home.meta.topics().into_iter().filter(|(_, entry)| has_cleanup(&entry.config)) {
+        if self.is_ended() {
+            return Ok(true);
+        }
+        let (committed, mut failed) = match self.groups.offsets_if_any() {
+            Ok(offsets) => (offsets.map(|offsets| offsets.topics()).unwrap_or_default(), None),
+            Err(Error::NotCoordinator { .. }) => Default::default(),
+            Err(error) => (Default::default(), Some(error)),
+        };
+        let is_wanted = |entry: &Entry| has_cleanup(&entry.config) || committed.contains(&entry.id);
+        for (name, entry) in home.meta.topics().into_iter().filter(|(_, entry)| is_wanted(entry)) {
             if self.is_ended() {
-                break;
+                return Ok(true);
             }
             match self.registry.topic(&name, Want::Open, &entry.config) {
                 // It was deleted meanwhile.
@@ -65,13 +75,7 @@ impl Loader for BrokerLoader {
                 Err(error) => _ = failed.get_or_insert(error),
             }
         }
-        if self.is_ended() {
-            return Ok(true);
-        }
-        match self.groups.offsets_if_any() {
-            Ok(_) | Err(Error::NotCoordinator { .. }) => failed.map_or(Ok(!self.is_node), Err),
-            Err(error) => Err(failed.unwrap_or(error)),
-        }
+        failed.map_or(Ok(!self.is_node), Err)
     }
 }
 
