@@ -218,7 +218,7 @@ mod tests {
         let dir = home.dir.join("cluster");
         home.make_dir(&dir).expect("made");
         let bytes = [&b"HWSHARD\x01"[..], &crc32fast::hash(&body).to_le_bytes(), &body].concat();
-        replace_file(&*home.fs, &dir, "new", &path(home, 1), &bytes).expect("written");
+        replace_file(&*home.fs, &dir, "new", &path(&home.dir, 1), &bytes).expect("written");
         assert_eq!(Checkpoint::read(home, 1).expect("read"), Checkpoint { after: 3, ..Checkpoint::default() });
     }
 
@@ -233,7 +233,7 @@ mod tests {
         assert_eq!(Checkpoint::read(home, 8).expect("there is none"), Checkpoint::default());
 
         // F-28.
-        let path = path(home, 7);
+        let path = path(&home.dir, 7);
         let bytes = home.fs.read(&path).expect("read");
         let (head, body) = bytes.split_at(12);
         assert_eq!(head, [&b"HWSHARD\x02"[..], &crc32fast::hash(body).to_le_bytes()].concat());
