@@ -304,6 +304,18 @@ impl TopicConfig {
         Self { segment_bytes: least.checked_next_multiple_of(PAGE).unwrap_or(least), ..self.clone() }
     }
 
+    /// Refuses the settings that nodes of the first release do not know.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] names the first such setting that is set.
+    #[cfg(feature = "network")]
+    pub(crate) fn check_for_older_nodes(&self) -> Result<()> {
+        let is_new = |name: &str| name == "max.compaction.lag.ms" || name.starts_with("message.timestamp.");
+        let Some((setting, value)) = self.entries().into_iter().find(|(name, _)| is_new(name)) else { return Ok(()) };
+        let limit = "a node of the cluster runs a release without this setting; upgrade all nodes first".into();
+        Err(Error::InvalidConfig { setting, value, limit })
+    }
+
     /// Checks every limit.
     ///
     /// # Errors

@@ -153,6 +153,10 @@ def upgrade_cluster():
             workload.write()
             workload.check()
             settle()
+            # An old node would reject this setting while the new ones apply it.
+            command = ["topics", "create", "limited", "--set", "max.compaction.lag.ms=60000", "--broker", clients[at]]
+            created = subprocess.run([CURRENT, *command], capture_output=True, text=True, check=False)
+            assert created.returncode == 0 if at == 2 else "upgrade all nodes" in created.stderr, created
         for at, node in enumerate(nodes):
             stop(node)
             verify(f"{root}/{at}")

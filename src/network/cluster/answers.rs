@@ -14,7 +14,7 @@ use crate::log::writer::Appending;
 use crate::network::cluster::identity::Identity;
 use crate::network::cluster::node::Node;
 use crate::network::cluster::request::{
-    Batch, Charter, Fault, Greeting, HAUL, Installed, Outline, Replica, Request, TRY, decode, encode,
+    Batch, Charter, FEATURE_LEVEL, Fault, Greeting, HAUL, Installed, Outline, Replica, Request, TRY, decode, encode,
 };
 use crate::network::cluster::shipment::Piece;
 use crate::network::peer::Lane;
@@ -101,7 +101,7 @@ impl Node {
                 if !self.is(node) && name == self.config().name {
                     self.note_missed_by(from);
                 }
-                encode(&self.applied(node))
+                encode(&(self.applied(node), FEATURE_LEVEL))
             }
             Request::Standing { place, ids, epoch } => encode(&self.standing(place, &ids, epoch).await),
             Request::HasLeft(node) => encode(&self.ledger().is_some_and(|ledger| ledger.members().has_forgotten(node))),

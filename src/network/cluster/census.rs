@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::network::cluster::node::Node;
-use crate::network::cluster::request::{Applied, Outline, Request};
+use crate::network::cluster::request::{Applied, FEATURE_LEVEL, Outline, Request, decode};
 use crate::network::peer::Lane;
 use crate::network::raft::{NodeId, ShardId};
 
@@ -21,10 +21,16 @@ pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 /// Takes one after the other, as long as the node runs.
 pub(crate) async fn run(node: Arc<Node>) {
     let mut marks = vec![Mark::default(); node.rafts().len()];
+    // A member that does not answer keeps the level that it had.
+    let mut levels = BTreeMap::new();
     loop {
         let answers = ask_all(&node).await;
+        let members = node.members();
+        levels.extend(answers.iter().map(|(id, _, level)| (*id, *level)));
+        levels.retain(|id, _| members.contains_key(id));
+        node.proposals().set_has_older_member(levels.values().any(|level| *level < FEATURE_LEVEL));
         for (shard, mark) in node.shard_ids().zip(&mut marks) {
-            let applied = answers.iter().filter_map(|(id, applied)| Some((*id, *applied.get(&shard)?))).collect();
+            let applied = answers.iter().filter_map(|(id, applied, _)| Some((*id, *applied.get(&shard)?))).collect();
             let in_sync = mark.judge(&applied, node.leader_of(shard));
             let Outline { voters, learners, .. } = node.outline(shard);
             let are_all_in_sync = !in_sync.is_empty() && voters.iter().chain(&learners).all(|id| in_sync.contains(id));
@@ -35,17 +41,19 @@ pub(crate) async fn run(node: Arc<Node>) {
     }
 }
 
-async fn ask_all(node: &Arc<Node>) -> Vec<(NodeId, Applied)> {
+/// Returns the progress and the feature level of each member that answers.
+async fn ask_all(node: &Arc<Node>) -> Vec<(NodeId, Applied, u32)> {
     let mut asking = JoinSet::new();
     for (id, member) in node.members() {
         let node = Arc::clone(node);
         asking.spawn(async move {
             let request = Request::Applied { node: id, name: member.name, from: node.config().address.clone() };
-            let applied = match node.is(id) {
-                true => node.applied(id),
-                false => node.ask(&member.address, Lane::Control, &request, INTERVAL).await?,
-            };
-            Some((id, applied))
+            if node.is(id) {
+                return Some((id, node.applied(id), FEATURE_LEVEL));
+            }
+            let answer = node.routes().call(&member.address, Lane::Control, &request, INTERVAL).await.ok()?;
+            let (applied, level) = decode(&answer).or_else(|| Some((decode(&answer)?, 0)))?;
+            Some((id, applied, level))
         });
     }
     asking.join_all().await.into_iter().flatten().collect()

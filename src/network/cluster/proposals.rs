@@ -42,6 +42,8 @@ pub(crate) struct Proposals {
     ended: Mutex<Option<Error>>,
     routes: Arc<Routes>,
     open: Arc<Open>,
+    /// Whether a member ran the first release when it last answered.
+    has_older_member: AtomicBool,
 }
 
 /// How much was asked for and has no answer.
@@ -200,7 +202,14 @@ impl Proposals {
             ended: Mutex::new(None),
             routes,
             open: Arc::new(Open { count: AtomicUsize::new(0), none: Notify::new() }),
+            has_older_member: AtomicBool::new(false),
         }
+    }
+
+    /// Notes whether a member runs the first release. It would reject a newer topic setting that the others apply.
+    pub(crate) fn set_has_older_member(&self, has_one: bool) {
+        // Relaxed: the flag orders nothing else, and is set again every second.
+        self.has_older_member.store(has_one, Ordering::Relaxed);
     }
 
     /// From now on there is somebody to ask.
@@ -393,6 +402,12 @@ impl Replication for Proposals {
 
     fn change(&self, shard: u32, change: Change) -> Result<bool> {
         self.wait_open()?;
+        // Relaxed: as in `set_has_older_member`.
+        if self.has_older_member.load(Ordering::Relaxed)
+            && let Change::Create { config, .. } | Change::Alter { after: config, .. } = &change
+        {
+            config.check_for_older_nodes()?;
+        }
         self.ask(shard, change.into()).wait_here().map(|changed| changed == 1)
     }
 

@@ -121,7 +121,8 @@ pub(crate) enum Request {
         from: Offset,
         until: Offset,
     },
-    /// How far is the member with this id and name? Who asks is at `from`. [`Applied`].
+    /// How far is the member with this id and name? Who asks is at `from`. [`Applied`], followed by
+    /// [`FEATURE_LEVEL`]. The first release does not send the level, and ignores it.
     Applied {
         node: NodeId,
         name: String,
@@ -239,6 +240,10 @@ pub(crate) type Installed = Result<Option<SnapshotResponse<NodeId>>, String>;
 
 /// The last entry that a node has done, in each shard that it serves.
 pub(crate) type Applied = BTreeMap<ShardId, u64>;
+
+/// What this release can apply beyond the first one, which has level 0. Level 1: `max.compaction.lag.ms` and the
+/// timestamp limits.
+pub(crate) const FEATURE_LEVEL: u32 = 1;
 
 /// What a proposal comes to, and in which entry.
 pub(crate) type Proposed = Result<(LogId, Decided), Fault>;
