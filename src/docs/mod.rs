@@ -11,6 +11,7 @@
 //! - `security`, with the feature `network`: ports for other machines, with TLS and logins
 //! - `cluster`, with the feature `network`: several processes as one broker, what each failure costs, and the way out
 //! - [`guarantees`]: the promises one by one, what each needs, and where it is tested
+//! - [`timers`]: every timeout, age and interval, with its default
 //! - [`performance`]: every measured figure, beside the peers, with its command
 //! - [`format`](mod@format): every byte on the disk, by numbered rules
 //! - [`glossary`]: one word per thing
@@ -45,6 +46,9 @@ pub mod cluster {}
 
 #[doc = include_str!("guarantees.md")]
 pub mod guarantees {}
+
+#[doc = include_str!("timers.md")]
+pub mod timers {}
 
 #[doc = include_str!("performance.md")]
 pub mod performance {}
