@@ -23,7 +23,7 @@ fn open(at: usize, seeds: &[String], disk: &Simulated) -> Broker {
 
 /// Makes all topics; gives that of the orders.
 fn topics(broker: &Broker) -> Topic {
-    let small = |name| broker.topic(name).partitions(PARTITIONS).segment_bytes(64 << 10);
+    let small = |name| broker.topic(name).partitions(PARTITIONS).segment_bytes(64 << 10).max_message_bytes(16_320);
     for name in OUTPUTS {
         small(name).atomic_batches().create().expect("made");
     }

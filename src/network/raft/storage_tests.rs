@@ -21,14 +21,22 @@ use crate::network::raft::machine::{Ledger, Machine};
 use crate::network::raft::store::ShardLog;
 use crate::network::raft::wal::{Extent, Wal};
 use crate::network::raft::{Entry, LogId, ShardId, StorageError, Types, Vote};
+use crate::producer_state::snapshot::replace_file;
 use crate::sync::{AtomicU64, Ordering};
+use crate::topic::{CLUSTER, IDENTITY};
 
 /// The smallest, so that the log rolls and lets go all the time.
 const SEGMENT_BYTES: u64 = 64 << 10;
 const SHARDS: ShardId = 3;
 
 fn broker(machine: &Simulated) -> Broker {
-    Broker::builder().fs(machine.clone()).data_dir("/data").min_free_bytes(0).open().expect("the broker opens")
+    let builder = Broker::builder().fs(machine.clone()).data_dir("/data").min_free_bytes(0);
+    let broker = builder.for_node().open().expect("the broker opens");
+    // A directory with a Raft log and no identity does not open again.
+    let (home, dir) = (broker.registry().home(), broker.data_dir().join(CLUSTER));
+    home.make_dir(&dir).expect("made");
+    replace_file(&*home.fs, &dir, "identity.new", &dir.join(IDENTITY), b"").expect("written");
+    broker
 }
 
 fn wal(broker: &Broker, is_new: bool) -> Wal {
