@@ -206,10 +206,11 @@ impl Line {
         let mut reader = self.reader.lock();
         let room = {
             let jobs = self.jobs.lock();
-            if jobs.state.ready_len() >= wanted {
+            // Another worker may have filled the window meanwhile. Reading no records would skip the rest of the batch.
+            if jobs.state.ready_len() >= wanted || jobs.state.len() >= self.window {
                 return Ok(true);
             }
-            self.window.saturating_sub(jobs.state.len())
+            self.window - jobs.state.len()
         };
         if reader.wants_sync() {
             let log = self.partition.log();

@@ -796,3 +796,24 @@ fn metrics_tell_where_each_job_is_and_how_old_the_oldest() {
     assert!(format!("{shared:?}").contains("mailers"));
     first.ack().expect("an ack");
 }
+
+#[test]
+fn workers_that_race_for_a_full_window_skip_no_job() {
+    const JOBS: usize = 3_000;
+    let broker = Broker::in_memory().expect("a broker");
+    send(&broker.topic("orders").create().expect("a topic"), &numbered(0..JOBS));
+    let queue = broker.queue("mailers").topic("orders").max_in_flight(1).build().expect("a queue");
+    let work = || {
+        let mut done = 0;
+        while Some(queue.metrics()).is_some_and(|now| now.ready + now.in_flight > 0) {
+            while let Some(job) = queue.take(Duration::ZERO).expect("a job or none") {
+                job.ack().expect("acked");
+                done += 1;
+            }
+        }
+        done
+    };
+    let done: usize =
+        thread::scope(|scope| [(); 4].map(|()| scope.spawn(work)).map(|it| it.join().expect("done"))).iter().sum();
+    assert_eq!(done, JOBS);
+}
