@@ -322,6 +322,18 @@ impl GroupHandle {
         if removed > 0 { Ok(()) } else { Err(self.unknown()) }
     }
 
+    /// Evicts the Kafka clients that were members when the broker last stopped, if this broker has no port to which they
+    /// could return. Otherwise they keep their partitions for a session timeout after each start, and a short-lived tool
+    /// would never get any. Does nothing in a cluster.
+    ///
+    /// # Errors
+    /// [`Error::Denied`], [`Error::Closed`], and the errors of storing the eviction.
+    pub fn evict_unreachable_members(&self) -> Result<()> {
+        self.check(Operation::Read)?;
+        self.broker.all_groups().offsets_if_any()?;
+        self.broker.all_groups().evict_unreachable_clients(self.name.as_str())
+    }
+
     /// Forgets how far the group has come in some partitions; for how many of them it had committed. Waits until that is
     /// on the disk.
     ///

@@ -49,7 +49,7 @@ impl Groups {
     ///
     /// A tool that opens the directory of a stopped broker could otherwise never reset or delete the group, because each
     /// open starts new leases.
-    pub(super) fn evict_unreachable_clients(&self, group: &str) -> Result<()> {
+    pub(crate) fn evict_unreachable_clients(&self, group: &str) -> Result<()> {
         let Some(caretaker) = self.caretaker.lock().clone() else { return Ok(()) };
         if self.registry.home().replication.get().is_some() || self.state.lock().has_kafka_port {
             caretaker.expire_restored();

@@ -225,6 +225,19 @@ fn offsets_of_a_stopped_broker_can_be_reset_although_members_are_stored() {
 }
 
 #[test]
+fn tool_on_a_stopped_broker_gets_the_partitions_of_stored_members() {
+    for protocol in ["range", "sessioned"] {
+        let node = Node::start();
+        let _members = node.pair(protocol);
+        let node = node.power_cut();
+        node.broker.group("billing").evict_unreachable_members().unwrap();
+        let consumer = node.broker.consumer("billing", Start::Earliest).topics(["orders"]).build().unwrap();
+        let partitions = node.broker.topic("orders").open().unwrap().config().partitions;
+        assert_eq!(consumer.positions().len(), partitions as usize, "{protocol}");
+    }
+}
+
+#[test]
 fn heartbeats_write_nothing() {
     let node = Node::start();
     let (at, mut modern) = (node.addr(), Modern::new("a"));

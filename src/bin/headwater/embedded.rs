@@ -133,6 +133,7 @@ impl Store for Embedded {
     }
 
     fn member(&mut self, group: &str, topic: &TopicName, start: Start) -> Result<Box<dyn Reader + '_>, Failure> {
+        self.broker.group(group).evict_unreachable_members()?;
         let member = self.broker.consumer(group, start).topics([topic.as_str()]);
         Ok(Box::new(Reading(member.isolation_level(self.isolation_level).build()?)))
     }
