@@ -19,6 +19,7 @@ use crate::support::{
 };
 use crate::transactions::{Loader, Reader};
 
+const OFFSET_COMMIT: i16 = 8;
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Creates the topic `t`, opens a port, and starts a transactional producer.
@@ -268,6 +269,14 @@ fn markers_and_aborted_records_are_no_lag_and_do_not_hold_back_retention() {
     assert_eq!(poll_now(&mut member), [5]);
     let mut client = Reader { next: 1, ..Reader::new(&[port.addr()], "t") };
     assert_eq!((client.read(), client.numbers), (true, vec![5]));
+    // A Kafka client commits "last record + 1" once more when it closes.
+    drop(member);
+    let (one, name) = (1_u32.to_be_bytes(), |name: u8| [0, 1, name]);
+    let no_member = [&[0xff; 4][..], &[0; 2], &[0xff; 8]].concat();
+    let commit =
+        [&name(b'g')[..], &no_member, &one, &name(b't'), &one, &[0; 4], &1_u64.to_be_bytes(), &[0; 2]].concat();
+    let mut answer = cluster::ask(port.addr(), OFFSET_COMMIT, 2, &commit).expect("an answer");
+    assert_eq!(answer.bytes(17)[15..], [0, 0]);
     let restarted = open_on(&fs.crash(0));
     assert_eq!(lags(&restarted), (1, 1, true));
     assert_eq!(poll_now(&mut committed(restarted.consumer("g", Start::Earliest).topics(["t"]))), [5]);

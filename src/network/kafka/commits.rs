@@ -37,6 +37,18 @@ struct Wanted<'a> {
     log: Arc<Log>,
 }
 
+impl<'a> Wanted<'a> {
+    /// Returns the note to store. `until_consumed` retention may have moved the group's offset over transaction markers and
+    /// deleted them. A client that then repeats its last commit must not put the group below the log start.
+    fn keep_in_range(&self, offsets: &Offsets, group: &str) -> Note<'a> {
+        let (Commit { topic, partition, offset }, start) = (self.note.commit, self.log.start());
+        let was_moved = offset < start
+            && self.log.settings().config().retention.until_consumed
+            && offsets.committed(group, topic, partition) >= Some(start);
+        Note { commit: Commit { offset: if was_moved { start } else { offset }, ..self.note.commit }, ..self.note }
+    }
+}
+
 /// Notes how far a group has come.
 pub(super) async fn offset_commit(
     session: &Session,
@@ -114,7 +126,6 @@ async fn note(session: &Session, request: &OffsetCommitRequest<'_>, wanted: &[Wa
         // Clients may commit what is not there yet.
         until_durable(log, note.commit.offset.min(log.end())).await.map_err(failed)?;
     }
-    let notes: Vec<Note<'_>> = wanted.iter().map(|wanted| wanted.note).collect();
     let opened = session.blocking(|| {
         // What was decided and is not carried out comes first, or it would take the group back later. What is damaged never is.
         match Transactions::if_any(session.broker()) {
@@ -129,6 +140,7 @@ async fn note(session: &Session, request: &OffsetCommitRequest<'_>, wanted: &[Wa
     });
     let offsets = opened.await.map_err(failed)?;
     let group = &*request.group_id;
+    let notes: Vec<Note<'_>> = wanted.iter().map(|wanted| wanted.keep_in_range(&offsets, group)).collect();
     let epoch = request.generation_id_or_member_epoch;
     let (end, codes) = if epoch < 0 {
         // One that has chosen its partitions by itself, and may commit as long as nobody reads for the group.
