@@ -159,6 +159,10 @@ impl LiveGroup {
                 }
                 members.push((id, owner.member, lease));
             }
+            // In-process members that continue here do not say again where they began.
+            if !state.seats.is_empty() {
+                state.begun.extend(self.offsets.starts_of(&self.name));
+            }
             self.topics(state, now);
             state.coordinator.restore(now, stored.generation, members, &state.topics);
         });

@@ -136,6 +136,13 @@ impl Offsets {
         ResumePoints::new(group, &table.commits, &table.resumes)
     }
 
+    /// Returns where a group last began in the partitions in which it has not committed since.
+    pub(crate) fn starts_of(&self, group: &str) -> Vec<(TopicIdPartition, Offset)> {
+        let table = self.table.lock();
+        let starts = table.resumes.iter().filter(|(key, resume)| &*key.group == group && !resume.is_expired);
+        starts.map(|(key, resume)| ((key.topic, key.partition), resume.offset)).collect()
+    }
+
     /// Records where a group began in a partition, unless it has an expired commit there. The group's next synced commit
     /// makes this durable. A failure is ignored: a full disk must not keep a consumer from reading.
     pub(crate) fn note_start(&self, group: &str, (topic, partition): TopicIdPartition, offset: Offset) {

@@ -303,3 +303,22 @@ fn members_of_a_killed_process_do_not_delay_its_successor() {
     assert_eq!((old.positions().len(), new.positions().len()), (2, 2));
     assert!(new.generation() > old.generation());
 }
+
+#[test]
+fn a_group_that_began_at_the_end_keeps_its_start_when_the_coordinator_changes() {
+    let mut nodes = three();
+    nodes[0].as_ref().unwrap().topic("orders").create().expect("created");
+    let gone = coordinator(&nodes);
+    let node = nodes[(gone + 1) % 3].clone().unwrap();
+    until("the topic", || node.topic("orders").open().is_ok());
+    let join = || node.consumer("billing", Start::Latest).topics(["orders"]).build().expect("a member");
+    let first = join();
+    assert_eq!(first.positions().len(), 1);
+    sent(&node.topic("orders").open().expect("there"), 0..3);
+    nodes[gone].take().unwrap().close(Duration::from_secs(30)).expect("closed");
+    // The first member leaves without a commit, and its successor must get the three records.
+    let mut second = join();
+    drop(first);
+    let batch = second.poll(Duration::from_secs(60)).expect("polled").expect("the records were not skipped");
+    assert_eq!(batch.iter().next().map(|record| record.offset()), Some(0));
+}
