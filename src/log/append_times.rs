@@ -37,6 +37,13 @@ struct Entry {
     last: Timestamp,
 }
 
+impl Entry {
+    /// Combines the entries of two segments.
+    fn followed_by(self, later: Self) -> Self {
+        Self { end: self.end.max(later.end), first: self.first, last: self.last.max(later.last) }
+    }
+}
+
 /// Entries by the base offset that their segment had.
 type Entries = BTreeMap<Offset, Entry>;
 
@@ -74,8 +81,7 @@ impl AppendTimes {
 
     /// Combines the entries of the segments that began within `offsets`.
     fn within(&self, offsets: Range<Offset>) -> Option<Entry> {
-        let combine = |a: Entry, b: Entry| Entry { end: a.end.max(b.end), first: a.first, last: a.last.max(b.last) };
-        self.entries.lock().range(offsets).map(|(_, entry)| *entry).reduce(combine)
+        self.entries.lock().range(offsets).map(|(_, entry)| *entry).reduce(Entry::followed_by)
     }
 }
 
@@ -135,9 +141,16 @@ impl Log {
         let times = self.segments.append_times();
         let mut saved = times.saved.lock();
         let first = self.segments.base_of(self.start()).unwrap_or(0);
+        let bases = self.segments.bases();
         let durable = {
             let mut entries = times.entries.lock();
-            entries.retain(|base, _| *base >= first);
+            // One entry for each segment: compaction merges segments, and never moves the log start.
+            for (base, entry) in std::mem::take(&mut *entries).split_off(&first) {
+                // From the last known base on, a segment may have been rolled since the list was taken.
+                let next = bases.partition_point(|known| *known <= base);
+                let base = if (1..bases.len()).contains(&next) { bases[next - 1] } else { base };
+                entries.entry(base).and_modify(|earlier| *earlier = earlier.followed_by(entry)).or_insert(entry);
+            }
             // After a power cut, other records get the offsets that were not durable.
             up_to(&entries, self.flush.durable())
         };

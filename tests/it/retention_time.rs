@@ -243,3 +243,20 @@ fn after_a_restart_retention_resumes_without_any_call() {
     let _broker = builder.housekeeping_interval(MOMENT).open().expect("a broker");
     until("the expired segment is deleted", || !segment.exists());
 }
+
+#[test]
+fn append_times_of_a_compacted_topic_do_not_grow_with_its_age() {
+    let (fs, clock) = (machine(), Clock::manual(START));
+    let broker = open(&fs, &clock);
+    let topic = broker.topic("keyed").segment_bytes(SMALL).segment_age(HOUR).cleanup_policy(CleanupPolicy::Compact);
+    let topic = topic.create().expect("new");
+    for _ in 0..30 {
+        let record = Record::new("v").key("k").timestamp(Timestamp(-1));
+        topic.producer().expect("a producer").send(record).expect("sent");
+        clock.advance(2 * HOUR);
+        broker.housekeep().expect("kept");
+    }
+    let file = fs.read_file(&files(&fs, &topic, "append-times")[0]).expect("saved");
+    let entries = file.iter().filter(|byte| **byte == b'\n').count() - 2;
+    assert!(entries <= segments(&fs, &topic).len() + 2 && entries < 10, "{entries} entries");
+}
