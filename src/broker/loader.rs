@@ -4,6 +4,7 @@
 //! open, so its first pass opens the offsets, every topic that has retention or compaction, and every topic that a group
 //! has committed in, whose lag is to be watched. They then stay open.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
 use crate::attachment::Attached;
@@ -65,10 +66,22 @@ impl Loader for BrokerLoader {
             Err(error) => (Default::default(), Some(error)),
         };
         let is_wanted = |entry: &Entry| has_cleanup(&entry.config) || committed.contains(&entry.id);
-        for (name, entry) in home.meta.topics().into_iter().filter(|(_, entry)| is_wanted(entry)) {
+        // A partition holds two descriptors. A quarter of all is left for rolls, connections and the host program.
+        let open = home.housekeeper.open();
+        let mut room =
+            home.fs.descriptor_limit().map_or(u64::MAX, |limit| limit / 8 * 3).saturating_sub(open.len() as u64);
+        let open: BTreeSet<_> = open.into_iter().map(|partition| partition.log().place().0).collect();
+        for (name, entry) in home.meta.topics().into_iter().filter(|(_, it)| is_wanted(it) && !open.contains(&it.id)) {
             if self.is_ended() {
                 return Ok(true);
             }
+            let Some(left) = room.checked_sub(entry.config.partitions.into()) else {
+                let limit = format!("too low to open topic {name} for housekeeping; raise it with `ulimit -n`");
+                let value = home.fs.descriptor_limit().unwrap_or_default().to_string();
+                failed.get_or_insert(Error::InvalidConfig { setting: "the limit of open files", value, limit });
+                continue;
+            };
+            room = left;
             match self.registry.topic(&name, Want::Open, &entry.config) {
                 // It was deleted meanwhile.
                 Ok(_) | Err(Error::UnknownTopic { .. }) => {}

@@ -110,6 +110,11 @@ impl Fs for Disk {
         Ok(resolved)
     }
 
+    #[cfg(unix)]
+    fn descriptor_limit(&self) -> Option<u64> {
+        rustix::process::getrlimit(rustix::process::Resource::Nofile).current
+    }
+
     fn boot_id(&self) -> io::Result<u128> {
         Ok(boot_id())
     }

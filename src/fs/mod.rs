@@ -67,6 +67,10 @@ pub trait Fs: Send + Sync + fmt::Debug + 'static {
     fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
         Ok(path.into())
     }
+    /// Returns how many files the process may have open. The default knows of no limit.
+    fn descriptor_limit(&self) -> Option<u64> {
+        None
+    }
     /// The whole content of a small file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let file = self.open_read(path)?;

@@ -543,6 +543,10 @@ impl Fs for Simulated {
         Ok(bytes)
     }
 
+    fn descriptor_limit(&self) -> Option<u64> {
+        Some(self.0.descriptor_limit.load(RELAXED))
+    }
+
     fn boot_id(&self) -> io::Result<u128> {
         self.check_power()?;
         Ok(self.0.boot_id)

@@ -260,3 +260,19 @@ fn append_times_of_a_compacted_topic_do_not_grow_with_its_age() {
     let entries = file.iter().filter(|byte| **byte == b'\n').count() - 2;
     assert!(entries <= segments(&fs, &topic).len() + 2 && entries < 10, "{entries} entries");
 }
+
+#[test]
+fn opening_topics_for_housekeeping_leaves_descriptors_to_the_program() {
+    let (fs, clock) = (machine(), Clock::manual(START));
+    let broker = open(&fs, &clock);
+    for number in 0..40 {
+        let topic = broker.topic(&format!("t{number}")).segment_bytes(SMALL).retention(Retention::forever().age(DAY));
+        send_at(&topic.create().expect("new"), START.0);
+    }
+    close(broker);
+    fs.set_descriptor_limit(64);
+    let broker = open(&fs, &clock);
+    let refused = broker.housekeep().expect_err("40 partitions need 80 descriptors");
+    assert!(refused.to_string().contains("ulimit -n"), "{refused}");
+    send_at(&broker.topic("new").segment_bytes(SMALL).create().expect("descriptors are left"), START.0);
+}
