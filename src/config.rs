@@ -304,6 +304,12 @@ impl TopicConfig {
         Self { segment_bytes: least.checked_next_multiple_of(PAGE).unwrap_or(least), ..self.clone() }
     }
 
+    /// Whether `seen` is what a node of this release or of the first one knows as these settings.
+    #[cfg(feature = "network")]
+    pub(crate) fn is_seen_as(&self, seen: &Self) -> bool {
+        self == seen || self.for_older_nodes() == *seen
+    }
+
     /// Refuses the settings that nodes of the first release do not know.
     ///
     /// # Errors
@@ -695,6 +701,14 @@ pub enum OnDamage {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(feature = "network")]
+    #[test]
+    fn an_alter_from_an_outdated_segment_size_is_not_taken_for_current() {
+        let [old, now] = [1 << 20, 2 << 20].map(|segment_bytes| TopicConfig { segment_bytes, ..Default::default() });
+        assert!(!now.is_seen_as(&old));
+        assert!(now.is_seen_as(&now) && now.is_seen_as(&now.for_older_nodes()));
+    }
 
     #[test]
     fn the_defaults_are_within_their_own_limits() {

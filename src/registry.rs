@@ -215,10 +215,8 @@ impl Registry {
             Change::Delete { name, id } if listed(name) == Some(*id) => self.delete_here(name).map(|()| true),
             Change::Alter { name, id, before, after } if listed(name) == Some(*id) => {
                 let topic = self.topic(name, Want::Open, before)?;
-                // An older node that proposes the change knows only its own view of the settings.
                 let current = topic.config();
-                let is_current = current.for_older_nodes() == before.for_older_nodes();
-                Ok(is_current && topic.alter_from(&current, Arc::clone(after))?)
+                Ok(current.is_seen_as(before) && topic.alter_from(&current, Arc::clone(after))?)
             }
             Change::Delete { name, .. } => Err(Error::UnknownTopic { topic: name.to_string() }),
             Change::Alter { name, .. } => Err(Error::TopicDeleted { topic: name.to_string() }),

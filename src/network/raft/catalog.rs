@@ -104,8 +104,7 @@ impl Catalog {
             Change::Alter { name, id, before, after } => {
                 let config = self.find(name, *id).ok_or_else(|| Error::TopicDeleted { topic: name.to_string() })?;
                 after.check().and_then(|()| after.check_after(before, name))?;
-                // Compared as older nodes see them, so that all nodes reach the same decision.
-                if config.for_older_nodes() != before.for_older_nodes() {
+                if !config.is_seen_as(before) {
                     return Ok(false);
                 }
                 (name, Some(Entry { id: *id, config: Arc::clone(after) }))
