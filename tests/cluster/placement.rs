@@ -206,7 +206,7 @@ fn old_records_go_also_where_the_coordinator_has_no_replica() {
         nodes.iter().for_each(|node| drop(node.housekeep()));
         (0..SHARDS).all(|partition| topic.offsets(partition).expect("told").start > offset)
     };
-    topic.alter(|config| config.retention.records = Some(80)).expect("altered");
+    topic.alter(|config| config.retention.records = Some(60)).expect("altered");
     until("the first segments to go", || all_begin_behind(0));
 
     topic.alter(|config| config.retention.until_consumed = true).expect("altered");
