@@ -76,6 +76,12 @@ fn commands_take_a_policy_for_corruption_and_print_what_they_skip() {
     corrupt(dir.path(), b"second");
     let (code, _, told) = run(&["consume", "t", "--dir", data]);
     assert!(code == 5 && told.contains("--on-damage skip"), "{code}: {told}");
+    let salvage = directory();
+    let (dump, copy) = (salvage.path().join("t.jsonl"), salvage.path().join("copy"));
+    fs::write(&dump, run(&["dump", data, "--topic", "t"]).1).expect("written");
+    let (code, _, told) = run(&["import", "--topic", "t", "--dir", text(&copy), text(&dump)]);
+    assert!(code == 0 && told.contains("line 2 is a damage report"), "{code}: {told}");
+    assert_eq!(run(&["consume", "t", "--dir", text(&copy)]).1, "first\nthird\n");
     for policy in ["skip", "quarantine"] {
         let (code, values, told) = run(&["consume", "t", "--dir", data, "--on-damage", policy]);
         assert!(

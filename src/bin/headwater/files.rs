@@ -1,5 +1,6 @@
 //! `headwater dump` and `headwater verify`: a directory's files read without a broker, whole or not.
 
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -8,6 +9,7 @@ use clap::Args;
 use headwater::inspect::{Directory, PartitionReport, Seen};
 use headwater::{Damage, Error, Offset, PartitionId, TopicPartition};
 use serde::Serialize;
+use serde::de::IgnoredAny;
 
 use crate::exit::{Exit, Failure, note};
 use crate::format::{Format, Printer};
@@ -51,6 +53,13 @@ impl Files {
         }
         Ok(partitions)
     }
+}
+
+/// Whether a line of JSON is a damage report of `dump`, and not a record.
+pub(crate) fn is_damage_report(line: &str) -> bool {
+    const FIELDS: [&str; 6] = ["damage", "file", "partition", "position", "reason", "topic"];
+    line.contains(r#""damage":{"from":"#)
+        && serde_json::from_str::<BTreeMap<String, IgnoredAny>>(line).is_ok_and(|fields| fields.keys().eq(FIELDS))
 }
 
 /// Bytes that are not what was written.
@@ -217,7 +226,9 @@ fn conclude(damaged: u64) -> Result<(), Failure> {
         places => Err(Failure::new(
             Exit::Damaged,
             "damaged",
-            format!("damage in {places} place(s); restore the files from a backup, or go on with `--on-damage skip`"),
+            format!(
+                "damage in {places} place(s); restore the files from a backup, or give `--on-damage skip` to `serve`, `consume` or `backup`"
+            ),
         )),
     }
 }

@@ -12,8 +12,9 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use serde_json::value::RawValue;
 
-use crate::exit::{Exit, Failure};
+use crate::exit::{Exit, Failure, note};
 use crate::fields::Fields;
+use crate::files::is_damage_report;
 use crate::line::Written;
 use crate::output::Output;
 use crate::place::time;
@@ -312,6 +313,10 @@ impl Import {
                 continue;
             }
             let is_plain = self.key.is_some() || self.time.is_some();
+            if !is_plain && is_damage_report(text) {
+                note(format!("line {number} is a damage report of `dump`, and is not imported: {text}"));
+                continue;
+            }
             let record = match Written::read(text).filter(|_| !is_plain) {
                 Some(written) => {
                     times = Some("time");
