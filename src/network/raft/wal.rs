@@ -123,7 +123,8 @@ impl Wal {
         let dir = home.dir.join("cluster").join("log");
         home.make_dir(&dir)?;
         let partition = TopicPartition { topic: TopicName::new(NAME)?, partition: 0 };
-        let config = TopicConfig { segment_bytes, ..TopicConfig::default() };
+        // Its records have timestamp 0. Rolling by age would need a new segment at every start, also on a full disk.
+        let config = TopicConfig { segment_bytes, segment_age: Duration::MAX, ..TopicConfig::default() };
         let (log, writer) = Log::open(LogSpec {
             fs: Arc::clone(&home.fs),
             dir,
