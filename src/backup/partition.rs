@@ -260,7 +260,7 @@ impl<'a> PartitionCopy<'a> {
             if *base > self.end {
                 // A listing can miss a file that is created while it runs.
                 let missing = FileName::Segment(self.end).path(&self.source);
-                if self.segments.get(&self.end).is_none() && self.files.open_source(&missing)?.is_some() {
+                if !self.segments.contains_key(&self.end) && self.files.open_source(&missing)?.is_some() {
                     return Ok(false);
                 }
                 if self.end >= durable && control.is_some() {

@@ -5,13 +5,13 @@
 //! Its record is for clients that read committed records only, and is nobody's record: readers here pass over it.
 
 use crate::batch::decode::BatchView;
-#[cfg(any(test, feature = "network"))]
+#[cfg(feature = "network")]
 use crate::batch::encode::{BatchBuilder, ProducerStamp};
 use crate::batch::header::HEADER_LEN;
-#[cfg(any(test, feature = "network"))]
+#[cfg(feature = "network")]
 use crate::batch::header::{ATTRIBUTES_AT, CONTROL_BIT, CRC_AT, TRANSACTIONAL_BIT, crc_of, put_field};
 use crate::batch::varint::Reader;
-#[cfg(any(test, feature = "network"))]
+#[cfg(feature = "network")]
 use crate::{record::Record, types::Timestamp};
 
 /// How a transaction ended.
@@ -22,11 +22,11 @@ pub(crate) enum Outcome {
 }
 
 /// No search by time is to find it.
-#[cfg(any(test, feature = "network"))]
+#[cfg(feature = "network")]
 const NO_TIMESTAMP: Timestamp = Timestamp(-1);
 
 /// The batch that ends a producer's transaction. `coordinator` is the election of who has decided, 0 where it is alone.
-#[cfg(any(test, feature = "network"))]
+#[cfg(feature = "network")]
 pub(crate) fn marker(producer_id: i64, epoch: i16, coordinator: i32, outcome: Outcome) -> Vec<u8> {
     // Version 0 of key and value.
     let key = [0, 0, 0, outcome as u8];
