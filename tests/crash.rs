@@ -60,10 +60,11 @@ use report::{Row, setting};
 /// How many tests are in the table.
 const ROWS: usize = 15;
 
-/// Less where nothing is optimized: `cargo test` is to stay quick. `HEADWATER_CRASH_TIMES` has so many times of it done.
+/// Returns the size of a row, multiplied by `HEADWATER_CRASH_TIMES`. A debug build runs half of `debug`, to keep
+/// `cargo test` quick; `.ci/run --full` doubles that again.
 fn scaled(release: u64, debug: u64) -> u64 {
     let times = setting("HEADWATER_CRASH_TIMES").unwrap_or(1);
-    times * if cfg!(debug_assertions) { debug } else { release }
+    times * if cfg!(debug_assertions) { debug.div_ceil(2) } else { release }
 }
 
 #[test]
