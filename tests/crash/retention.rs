@@ -57,6 +57,7 @@ struct Log {
 }
 
 #[derive(Clone, Debug, Default)]
+#[allow(clippy::large_enum_variant, reason = "there is one at a time")]
 enum Pending {
     #[default]
     Nothing,

@@ -73,7 +73,7 @@ fn backup_has_all_that_was_acked_and_its_commits_lie_within_its_logs() {
         let source = broker.clone();
         let copy = backup_with(&fs, &broker, 0..at, move || {
             for topic in &topics {
-                let end = (0..burst).map(|_| append(topic, "k")).last().expect("some");
+                let end = (0..burst).map(|_| append(topic, "k")).max().expect("some");
                 commit(&source, topic.name().as_str(), end - 1);
             }
             source.housekeep().expect("done");
@@ -105,7 +105,7 @@ fn backup_during_compaction_keeps_every_key_and_resurrects_none() {
         commit(&broker, "t", 0);
         let source = broker.clone();
         let copy = backup_with(&fs, &broker, 0..at, move || {
-            let end = (3..13).map(|number| append(&topic, &format!("k{number}"))).last().expect("some");
+            let end = (3..13).map(|number| append(&topic, &format!("k{number}"))).max().expect("some");
             commit(&source, "t", end);
             assert!(source.housekeep().is_ok() && (records(&topic).len() as u64) < end, "nothing was compacted");
         });

@@ -237,8 +237,9 @@ fn random_transactions_leave_the_last_committed_value_of_each_key() {
     for seed in 0..12 {
         let (mut log, mut random) = (Fixture::new(), Random(seed));
         // By key, the offset of the last committed record and whether it has a value.
-        let mut latest: BTreeMap<String, (u64, bool)> = BTreeMap::new();
-        let mut open: BTreeMap<i64, Vec<(String, (u64, bool))>> = BTreeMap::new();
+        type Latest = (u64, bool);
+        let mut latest: BTreeMap<String, Latest> = BTreeMap::new();
+        let mut open: BTreeMap<i64, Vec<(String, Latest)>> = BTreeMap::new();
         let mut marker_of: BTreeMap<u64, u64> = BTreeMap::new();
         const STEPS: i64 = 80;
         for step in 0..STEPS + 3 {

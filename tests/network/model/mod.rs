@@ -83,7 +83,7 @@ fn content_of(record: &RecordView<'_>) -> (u64, Content) {
 }
 
 fn record_of(content: &Content) -> Record<'_> {
-    let record = content.value.as_ref().map_or(Record::tombstone(&content.key), |value| Record::new(value));
+    let record = content.value.as_ref().map_or(Record::tombstone(&content.key), Record::new);
     let record = record.key(&content.key).timestamp(Timestamp(content.timestamp));
     content.trace.iter().fold(record, |record, trace| record.header("trace", trace))
 }
@@ -175,6 +175,7 @@ impl Run {
         self.work_on_queue();
     }
 
+    #[allow(clippy::print_stdout, reason = "it prints the steps of the seed that was asked for")]
     fn say(&self, step: std::fmt::Arguments<'_>) {
         if self.prints {
             println!("minute {}: {step}", self.now() / MINUTE % 1000);
