@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use crate::batch::HEADER_LEN;
 use crate::error::{Error, Result};
 use crate::network::cluster::routes::Routes;
 use crate::network::raft::ShardId;
@@ -107,7 +108,8 @@ pub(crate) struct Asked {
     pub(crate) since: Instant,
     /// `None` once that was told.
     asker: Option<Asker>,
-    _open: OneOpen,
+    /// `None` if closing the node need not wait for it.
+    _open: Option<OneOpen>,
 }
 
 #[derive(Debug)]
@@ -255,7 +257,11 @@ impl Proposals {
     }
 
     fn put(&self, shard: ShardId, item: Item, asker: Asker) {
-        let asked = Asked { item, since: Instant::now(), asker: Some(asker), _open: OneOpen::new(&self.open) };
+        // A batch without records is a new coordinator's claim of a journal. It holds no data, and the last node of a
+        // cluster that shuts down would wait for it in vain.
+        let is_claim = matches!(&item, Item::Append { batch, .. } if batch.len() == HEADER_LEN);
+        let open = (!is_claim).then(|| OneOpen::new(&self.open));
+        let asked = Asked { item, since: Instant::now(), asker: Some(asker), _open: open };
         // Held until it stands in line: whoever ends the line finds it there.
         let ended = self.ended.lock();
         let refusal = match (self.lines.get().and_then(|lines| lines.get(shard as usize)), &*ended) {
@@ -452,6 +458,19 @@ impl Replication for Proposals {
 mod tests {
     use super::*;
     use crate::network::raft::checkpoint::Checkpoint;
+
+    #[test]
+    fn closing_waits_for_records_but_not_for_the_claim_of_a_journal() {
+        let proposals = Proposals::new(Routes::nowhere());
+        proposals.open([(Arc::new(Places::new(&Checkpoint::default())), Locality::Local)]);
+        for (batch, is_awaited) in [(crate::batch::filler(9).to_vec(), false), (vec![0; HEADER_LEN + 8], true)] {
+            proposals.ask(
+                0,
+                Item::Append { place: (7, 0), expected: None, count: 9, max_timestamp: 0, batch: batch.into() },
+            );
+            assert_eq!(proposals.wait_answered(Deadline::after(Duration::ZERO)), !is_awaited);
+        }
+    }
 
     #[test]
     fn whoever_waits_is_told_when_nobody_works_at_its_request_any_more() {
