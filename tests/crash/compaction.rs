@@ -1,9 +1,12 @@
-//! A compacted topic with the power cut or the process killed at every operation of the disk, also of a recovery and of
-//! the compaction after it.
+//! Row 13: power loss or a kill at every disk operation on a compacted topic, including the operations of recovery and
+//! of the compaction that follows it.
 //!
-//! What must hold whenever that happens: each record that is there is one that was sent, at its offset; of every key the
-//! last synced value is there, at its offset; whoever reads it all comes to the state that was sent, so nothing that a
-//! tombstone has deleted is back, also when the tombstone has gone; and the log can be compacted and written on.
+//! After every crash:
+//!
+//! - Each record in the log is the one that was sent at that offset.
+//! - The last synced value of each key is present, at its original offset.
+//! - A deleted key does not reappear, even after its tombstone has been removed.
+//! - The log can be compacted and appended to.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,10 +24,10 @@ use crate::session::held;
 const TOPIC: &str = "t";
 const SEGMENT: u64 = 64 << 10;
 const KEYS: u64 = 9;
-/// How long tombstones stay.
+/// Tombstone retention time.
 const RETENTION: Duration = Duration::from_secs(60);
 
-/// What was tried.
+/// Counters for the test report.
 #[derive(Default)]
 pub(crate) struct Tally {
     pub(crate) power: AtomicU64,
@@ -34,15 +37,15 @@ pub(crate) struct Tally {
     pub(crate) records: AtomicU64,
 }
 
-/// A record: its key, and its value unless it is a tombstone.
+/// A record's key and value. The value is `None` for a tombstone.
 type Sent = (Vec<u8>, Option<Vec<u8>>);
 
-/// What the program knows.
+/// The expected contents of the log.
 #[derive(Clone, Default)]
 struct Model {
-    /// By offset.
+    /// Every record sent, indexed by offset.
     sent: Vec<Sent>,
-    /// Up to here it was acked.
+    /// End offset of the acknowledged records.
     synced: usize,
     now: i64,
 }
@@ -53,12 +56,12 @@ struct Watch {
     tally: Arc<Tally>,
     until_cut: AtomicU64,
     is_cut: AtomicBool,
-    /// Sends are what other rows look at: here only some of their moments count.
+    /// True during a send. Other rows cover sends, so only one in 20 of their crash points is checked here.
     is_sending: AtomicBool,
     violation: Mutex<Option<String>>,
 }
 
-/// One life. Says what was found wrong.
+/// Runs several sessions on one simulated disk, with a crash after each. Returns the first violation as an error.
 pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     let mut random = Random::new(seed);
     let mut fs = Simulated::new(random.next());
@@ -99,7 +102,7 @@ pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     look(&fs, &model).map(drop)
 }
 
-/// One session, to its end or to the power cut.
+/// Runs one session until it completes or the power is cut.
 fn live(fs: &Simulated, watch: &Watch, random: &mut Random) -> Result<(), String> {
     let is_cut = || watch.is_cut.load(Ordering::Relaxed);
     let model = held(&watch.model).clone();
@@ -123,9 +126,9 @@ fn live(fs: &Simulated, watch: &Watch, random: &mut Random) -> Result<(), String
         if is_cut() {
             return Ok(());
         }
-        called.map_err(|error| format!("call {number} was refused: {error}"))?;
+        called.map_err(|error| format!("call {number} failed: {error}"))?;
         held(&watch.violation).clone().map_or(Ok(()), Err)?;
-        watch.look(fs, || format!("behind call {number}"));
+        watch.look(fs, || format!("after call {number}"));
     }
     Ok(())
 }
@@ -140,7 +143,7 @@ fn compact(broker: &Broker, clock: &Clock, watch: &Watch, random: &mut Random) -
     Ok(())
 }
 
-/// Sends a few records, each waited for.
+/// Sends up to 40 records and waits for the acknowledgement of each.
 fn send(topic: &Topic, model: &Mutex<Model>, random: &mut Random) -> Result<(), Error> {
     let mut producer = topic.producer()?;
     for _ in 0..1 + random.below(40) {
@@ -157,7 +160,7 @@ fn send(topic: &Topic, model: &Mutex<Model>, random: &mut Random) -> Result<(), 
         };
         let sent = producer.send(record)?;
         let mut model = held(model);
-        assert_eq!(sent.offset as usize + 1, model.sent.len(), "another offset than the next");
+        assert_eq!(sent.offset as usize + 1, model.sent.len(), "the record did not get the next offset");
         model.synced = model.sent.len();
     }
     Ok(())
@@ -184,7 +187,7 @@ impl Watch {
         }
     }
 
-    /// Looks at what is left; and at times compacts it, and looks at what another crash leaves.
+    /// Verifies a crashed disk. One time in four, also compacts the topic, crashes again and verifies the result.
     fn look_at(&self, fs: &Simulated, model: &Model, random: &mut Random, moment: &dyn Fn() -> String) {
         let looked = look(fs, model).and_then(|(broker, clock, _, end)| {
             if !random.one_in(4) {
@@ -192,11 +195,11 @@ impl Watch {
             }
             let model = Model { sent: model.sent[..end].to_vec(), synced: end, now: model.now };
             clock.advance(2 * RETENTION);
-            broker.housekeep().map_err(|error| format!("it cannot be compacted: {error}"))?;
+            broker.housekeep().map_err(|error| format!("compaction failed: {error}"))?;
             self.tally.again.fetch_add(1, Ordering::Relaxed);
             look(&fs.crash(random.next()), &model)
                 .map(drop)
-                .map_err(|problem| format!("compacted, cut again: {problem}"))
+                .map_err(|problem| format!("after compaction and a second crash: {problem}"))
         });
         if let Err(problem) = looked {
             held(&self.violation).get_or_insert_with(|| format!("{}: {problem}", moment()));
@@ -204,23 +207,23 @@ impl Watch {
     }
 }
 
-/// Opens what is left and holds it against the model; where the log ends.
+/// Opens the broker and checks the topic against the model. The last value returned is the log end offset.
 fn look(fs: &Simulated, model: &Model) -> Result<(Broker, Clock, Topic, usize), String> {
     let clock = Clock::manual(Timestamp(1_700_000_000_000 + model.now));
     let builder = Broker::builder().fs(fs.clone()).data_dir(DIR).min_free_bytes(0).clock(clock.clone());
-    let broker = builder.open().map_err(|error| format!("the broker does not open: {error}"))?;
+    let broker = builder.open().map_err(|error| format!("cannot open the broker: {error}"))?;
     let mut config = TopicConfig::default();
     (config.segment_bytes, config.max_message_bytes) = (SEGMENT, SEGMENT as u32 / 4 - 64);
     (config.cleanup_policy, config.min_dirty_percent) = (CleanupPolicy::Compact, 0);
     config.delete_retention = RETENTION;
     let topic = broker.topic(TOPIC).config(config).open_or_create();
-    let topic = topic.map_err(|error| format!("the topic does not open: {error}"))?;
+    let topic = topic.map_err(|error| format!("cannot open the topic: {error}"))?;
     let end = check(&topic, model)?;
     let left = fs
         .files()
         .into_iter()
         .find(|path| path.extension().is_some_and(|extension| extension == "cleaned" || extension == "swap"));
-    left.map_or(Ok(()), |path| Err(format!("{} is left", path.display())))?;
+    left.map_or(Ok(()), |path| Err(format!("recovery left the temporary file {}", path.display())))?;
     Ok((broker, clock, topic, end))
 }
 
@@ -228,17 +231,21 @@ fn check(topic: &Topic, model: &Model) -> Result<usize, String> {
     let range = topic.offsets(0).map_err(|error| error.to_string())?;
     let end = range.end as usize;
     if range.start != 0 || end < model.synced || end > model.sent.len() {
-        return Err(format!("the log has {range:?} of {} sent and {} synced", model.sent.len(), model.synced));
+        return Err(format!(
+            "the log has offsets {range:?}, but {} records were sent and {} synced",
+            model.sent.len(),
+            model.synced
+        ));
     }
     let sent = &model.sent[..end];
     let mut consumer = topic.consumer(Start::Earliest).build().map_err(|error| error.to_string())?;
     let (mut found, mut there) = (BTreeMap::new(), vec![false; end]);
-    while let Some(batch) = consumer.poll(Duration::ZERO).map_err(|error| format!("it cannot be read: {error}"))? {
+    while let Some(batch) = consumer.poll(Duration::ZERO).map_err(|error| format!("cannot read the log: {error}"))? {
         for record in &batch {
             let owned = record.to_owned_record();
             let record_is = (owned.key.unwrap_or_default(), owned.value);
             if sent.get(record.offset() as usize) != Some(&record_is) {
-                return Err(format!("offset {} is not what was sent there", record.offset()));
+                return Err(format!("the record at offset {} differs from the one sent", record.offset()));
             }
             there[record.offset() as usize] = true;
             found.insert(record_is.0, record_is.1);
@@ -246,7 +253,7 @@ fn check(topic: &Topic, model: &Model) -> Result<usize, String> {
     }
     let position = consumer.positions()[0].1;
     if position != range.end {
-        return Err(format!("a reader stops at {position} before the end {end}"));
+        return Err(format!("the consumer stopped at {position}, before the log end {end}"));
     }
     let mut last = BTreeMap::new();
     for (offset, (key, value)) in sent.iter().enumerate() {
@@ -255,10 +262,10 @@ fn check(topic: &Topic, model: &Model) -> Result<usize, String> {
     for (key, (offset, value)) in last {
         let name = String::from_utf8_lossy(key);
         if value.is_some() && !there[offset] {
-            return Err(format!("the last value of {name}, at {offset}, is gone"));
+            return Err(format!("the latest value of {name}, at offset {offset}, is missing"));
         }
         if value.is_none() && found.get(key).is_some_and(Option::is_some) {
-            return Err(format!("{name}, deleted at {offset}, is back"));
+            return Err(format!("{name} was deleted at offset {offset}, but has reappeared"));
         }
     }
     Ok(end)

@@ -1,6 +1,6 @@
-//! Row 6: files that are not what was written. A flipped bit, a zeroed sector or page, a block in the wrong place, a
-//! file of another partition or of another time, a file cut short, made longer or gone: what is read is what was sent,
-//! or an error says what is not there.
+//! Row 6: corrupt files. Each case flips a bit, zeroes or misplaces a block, swaps two files, reverts a write, or
+//! truncates, extends or deletes a file. Every record that is then read must be the one that was sent, and every
+//! missing record must be reported.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -17,7 +17,7 @@ use crate::model::{Loss, Model, Partition};
 use crate::random::Random;
 use crate::session::{Call, Session, Settings, Sizes, World, held};
 
-/// A data directory to be damaged, and what it holds.
+/// A data directory to corrupt, with the model of its contents.
 pub(crate) struct Base {
     fs: Simulated,
     model: Model,
@@ -27,7 +27,8 @@ pub(crate) struct Base {
 
 #[derive(Default)]
 pub(crate) struct Tally {
-    /// Cases in which everything was read, those in which something was said to be lost, and those refused as a whole.
+    /// Cases in which every record was read. `partly` counts cases with reported losses, and `refused` those in which
+    /// the broker or the topic failed to open.
     pub(crate) whole: AtomicU64,
     pub(crate) partly: AtomicU64,
     pub(crate) refused: AtomicU64,
@@ -45,7 +46,7 @@ enum Change {
     Remove,
 }
 
-/// What kind of file it is.
+/// The role of a file in the data directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Kind {
     Segment,
@@ -68,7 +69,7 @@ impl Kind {
     }
 }
 
-/// A directory with a few sessions behind it: closed in order, or left by a dead process or machine.
+/// Builds a data directory in three sessions. The last one ends with a clean shutdown, a kill or a power cut.
 pub(crate) fn base(seed: u64) -> Result<Base, String> {
     let mut random = Random::new(seed);
     let mut settings = Settings::of(&mut random);
@@ -100,7 +101,7 @@ pub(crate) fn base(seed: u64) -> Result<Base, String> {
         }
     }
     let mut model = held(&world.model).clone();
-    // What may be there and what is: looked at in a twin, so that this one stays as it was left.
+    // Find out which records survived. Recovery runs on a fork, so that `fs` stays as the crash left it.
     let twin = if loss == Loss::Power { fs.crash(0) } else { fs.kill() };
     let found = image::look(&twin, &model, loss)?;
     let durable = found.ends.clone();
@@ -108,13 +109,13 @@ pub(crate) fn base(seed: u64) -> Result<Base, String> {
     Ok(Base { fs, model, is_closed, has_lost_power: loss == Loss::Power })
 }
 
-/// One change to one file, under one policy.
+/// Corrupts one file and checks the broker's behaviour under a random `OnCorruption` policy.
 pub(crate) fn case(bases: &[Base], seed: u64, tally: &Tally) -> Result<(), String> {
     let mut random = Random::new(seed);
     let base = &bases[random.index(bases.len())];
     let fs = base.fs.kill();
     let files: Vec<PathBuf> = fs.files().into_iter().filter(|path| path.starts_with(DIR)).collect();
-    // Segments are most of it; the others have as much to lose.
+    // Segments are chosen half of the time. The other files are small, but can lose as much data.
     let kind = random.pick(&[Kind::Segment, Kind::Segment, Kind::Segment, Kind::Index, Kind::Control, Kind::Meta]);
     let of_kind: Vec<&PathBuf> = files.iter().filter(|path| Kind::of(path) == kind).collect();
     if of_kind.is_empty() {
@@ -138,7 +139,7 @@ pub(crate) fn case(bases: &[Base], seed: u64, tally: &Tally) -> Result<(), Strin
     looked.map_err(|problem| format!("{what}, {on_damage:?}, closed: {}: {problem}", base.is_closed))
 }
 
-/// Changes a file behind everybody's back; says what was done.
+/// Applies `change` to a file, bypassing the broker. Returns a description of the change.
 fn apply(
     fs: &Simulated,
     change: Change,
@@ -148,7 +149,7 @@ fn apply(
 ) -> std::io::Result<String> {
     let bytes = fs.read_file(path)?;
     let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-    // Anywhere, in what is used, at its beginning and at its end.
+    // Picks a position: anywhere in the file, in the used part, or near the start or the end of the used part.
     let place = |random: &mut Random| match random.below(4) {
         _ if bytes.is_empty() => 0,
         0 => random.index(bytes.len()),
@@ -180,7 +181,7 @@ fn apply(
             fs.corrupt(path, |into| into.clone_from(&theirs))?;
             return Ok(format!("{name} with {}", other.display()));
         }
-        // Of two slots, or of a file that was written twice, the newer write is gone.
+        // Zero one half of the file. In a file with two slots, this can lose the newer write.
         Change::Older => fs.corrupt(path, |bytes| {
             let half = bytes.len() / 2;
             let from = if at < half { 0 } else { half };
@@ -214,11 +215,11 @@ fn look(
             let is_said = match error {
                 Error::Damaged(_) => on_damage == OnDamage::Refuse && kind != Kind::Index,
                 Error::NotADataDirectory { .. } => kind == Kind::Meta,
-                // A number that a change has made of another one.
+                // The corruption may have changed a version number.
                 Error::UnsupportedVersion { .. } => kind != Kind::Index,
                 _ => false,
             };
-            return if is_said { Ok(()) } else { Err(format!("it does not open: {error}")) };
+            return if is_said { Ok(()) } else { Err(format!("unexpected error on open: {error}")) };
         }
     };
     let mut is_whole = true;
@@ -226,31 +227,35 @@ fn look(
         let log = &base.model.partitions[number];
         let (read, lost) = read(&topic, number as u32, log, on_damage)?;
         let end = topic.offsets(number as u32).map_err(|error| error.to_string())?.end;
-        // Recovery speaks of what it must not write behind; of that a reader may still find a part.
+        // Recovery reports the ranges that it skipped, but a reader may still find part of such a range. So only the
+        // losses that the reader reported are compared with the records that it read.
         if let Some(both) = read.iter().find(|offset| lost.iter().any(|range| range.contains(*offset))) {
-            return Err(format!("offset {both} is read, and said to be lost: {lost:?}"));
+            return Err(format!("offset {both} was read, but also reported as lost: {lost:?}"));
         }
         let skipped = report.skipped.iter().map(|damage| damage.from..damage.to);
         let lost: Vec<Range<u64>> = lost.into_iter().chain(skipped).collect();
         let sent = log.sent.len() as u64;
         let is_said = |offset: u64| lost.iter().any(|range| range.contains(&offset));
-        // Behind the recovery point nothing tells a torn tail from damage. Only a power cut can leave that point before
-        // a synced record.
+        // After the recovery point, a torn tail cannot be distinguished from corruption. Only a power cut can leave the
+        // recovery point before a synced record.
         let may_be_torn = base.has_lost_power && kind == Kind::Segment;
         for offset in 0..sent {
             let is_cut = offset >= end && may_be_torn;
             if !read.contains(&offset) && !is_said(offset) && !is_cut {
                 return Err(format!(
-                    "offset {offset} of {sent} is gone and nobody says so; {report:?}, lost: {lost:?}"
+                    "offset {offset} of {sent} is missing and was not reported; {report:?}, lost: {lost:?}"
                 ));
             }
         }
         let is_cut = end < sent || read.len() < sent as usize;
         is_whole &= !is_cut;
         if kind == Kind::Index && is_cut {
-            return Err(format!("an index is a hint, but {} of {sent} records were read", read.len()));
+            return Err(format!(
+                "a corrupt index must lose nothing, but only {} of {sent} records were read",
+                read.len()
+            ));
         }
-        // From the middle, too: that is what an index is for.
+        // Also read from random offsets, which uses the index.
         for _ in 0..4 {
             let from = random.below(sent.max(1));
             if read.contains(&from) {
@@ -263,7 +268,7 @@ fn look(
     Ok(())
 }
 
-/// Reads a partition to its end, over what is damaged. Returns what was read and what was said to be lost.
+/// Reads a partition to its end, skipping corrupt ranges. Returns the offsets read and the ranges reported as lost.
 fn read(
     topic: &Topic,
     partition: u32,
@@ -283,19 +288,19 @@ fn read(
                 let mine = batch.skipped().iter().filter(|damage| damage.partition.partition == partition);
                 lost.extend(mine.map(|damage| damage.from..damage.to));
                 if on_damage == OnDamage::Refuse && !batch.skipped().is_empty() {
-                    return Err("damage is passed over that was to be refused".into());
+                    return Err("corruption was skipped although the policy is Refuse".into());
                 }
                 for record in batch.iter().filter(|record| record.partition() == partition) {
                     let offset = record.offset();
                     log.check_record(offset, record.key(), record.value())?;
                     if !read.insert(offset) || read.last() != Some(&offset) {
-                        return Err(format!("offset {offset} is read out of order"));
+                        return Err(format!("offset {offset} was read out of order"));
                     }
                 }
                 continue;
             }
             Err(Error::Damaged(damage)) if on_damage == OnDamage::Refuse => damage,
-            Err(error) => return Err(format!("reading fails with {error}")),
+            Err(error) => return Err(format!("the read failed: {error}")),
         };
         if damage.partition.partition == partition {
             lost.push(damage.from..damage.to);
@@ -303,13 +308,15 @@ fn read(
         let at = positions.iter().find(|(name, _)| *name == damage.partition).map_or(0, |(_, position)| *position);
         errors += 1;
         if damage.to <= at || errors > ERRORS_MAX {
-            return Err(format!("at {at} the way on is said to be {} ({damage})", damage.to));
+            return Err(format!("no progress at offset {at}: the error says to resume at {} ({damage})", damage.to));
         }
-        consumer.seek(&damage.partition, damage.to).map_err(|error| format!("the way on is not one: {error}"))?;
+        consumer
+            .seek(&damage.partition, damage.to)
+            .map_err(|error| format!("cannot seek past the corruption: {error}"))?;
     }
 }
 
-/// A record that was read on the way must be found from its offset, too.
+/// Checks that a record found by a sequential read can also be found by seeking to its offset.
 fn read_one(topic: &Topic, partition: u32, log: &Partition, from: u64) -> Result<(), String> {
     let mut consumer = topic.consumer(Start::Earliest).build().map_err(|error| error.to_string())?;
     let names: Vec<_> = consumer.positions().into_iter().map(|(name, _)| name).collect();
@@ -322,21 +329,21 @@ fn read_one(topic: &Topic, partition: u32, log: &Partition, from: u64) -> Result
         consumer.seek(&name, to).map_err(|error| error.to_string())?;
     }
     let batch = consumer.poll(Duration::ZERO).map_err(|error| format!("from {from}: {error}"))?;
-    let batch = batch.ok_or("nothing is there")?;
+    let batch = batch.ok_or("the poll returned no records")?;
     let record = batch.iter().next().ok_or("an empty batch")?;
     if record.offset() != from {
-        return Err(format!("from offset {from} the first is {}", record.offset()));
+        return Err(format!("after a seek to offset {from}, the first record is at {}", record.offset()));
     }
     log.check_record(from, record.key(), record.value())
 }
 
-/// What is there can be added to, or it is said why not.
+/// Checks that the partition accepts a new record, and stores it at offset `end`.
 fn append(topic: &Topic, partition: u32, end: u64) -> Result<(), String> {
     let mut producer = topic.producer().map_err(|error| error.to_string())?;
     let metadata = producer.send(Record::new(b"behind the damage").partition(partition));
-    let metadata = metadata.map_err(|refused| format!("nothing can be appended: {refused}"))?;
+    let metadata = metadata.map_err(|refused| format!("cannot append: {refused}"))?;
     if metadata.offset != end {
-        return Err(format!("a log that ends at {end} puts the next record at {}", metadata.offset));
+        return Err(format!("the log ends at {end}, but the next record got offset {}", metadata.offset));
     }
     Ok(())
 }

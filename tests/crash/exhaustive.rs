@@ -1,5 +1,7 @@
-//! Row 2: every crash there is. Scripts of at most three calls, a crash at every operation of the last one, and at each
-//! every subset of what is unsynced. (The calls before the last were the last of a shorter script.)
+//! Row 2: exhaustive crashes of short scripts.
+//!
+//! A script has at most three steps. The test crashes at every disk operation of the last step, with every subset of
+//! the unsynced writes. Earlier steps need no crashes, because each is the last step of a shorter script.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -12,18 +14,18 @@ use crate::model::{Loss, Model};
 use crate::random::Random;
 use crate::session::{Call, Session, Settings, Sizes, World, held};
 
-/// More unsynced things than this have too many subsets: some are drawn.
+/// Maximum number of unsynced items for which all subsets are checked. Above it, random subsets are checked.
 const ITEMS_MAX: usize = 12;
 const DRAWN: u64 = 256;
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Call(Call),
-    /// A record of 15,000 bytes.
+    /// Sends a record of 15,000 bytes.
     Large,
-    /// Close in order, and open again.
+    /// Closes the broker cleanly and reopens it.
     Close,
-    /// Let go of everything, and open again: as if the process had died.
+    /// Drops the broker without closing it and reopens it, as if the process had died.
     Abandon,
 }
 
@@ -33,22 +35,22 @@ const STEPS: [Step; 8] = [
     Step::Call(Call::SendBatch(Acks::Synced)),
     Step::Call(Call::SendBatch(Acks::Appended)),
     Step::Call(Call::SendNowait(Acks::Synced)),
-    // Written and not stored, and more sectors than there are subsets for.
+    // Goes through a write call instead of the memory map, and dirties too many sectors to check every subset.
     Step::Large,
     Step::Close,
     Step::Abandon,
 ];
 
-/// How many cases there are: four beginnings, and all scripts of one, two and three steps.
+/// Number of cases: four initial states, times all scripts of one, two or three steps.
 pub(crate) const CASES: u64 = 4 * SCRIPTS;
 const SCRIPTS: u64 = KINDS + KINDS * KINDS + KINDS * KINDS * KINDS;
 const KINDS: u64 = STEPS.len() as u64;
 
 #[derive(Default)]
 pub(crate) struct Tally {
-    /// Subsets looked at.
+    /// Subsets of unsynced writes checked.
     pub(crate) states: AtomicU64,
-    /// Moments of which all subsets were looked at, and those with too many.
+    /// Crash points at which all subsets were checked. `drawn` counts those at which subsets were sampled.
     pub(crate) whole: AtomicU64,
     pub(crate) drawn: AtomicU64,
 }
@@ -67,7 +69,7 @@ fn script(number: u64) -> Vec<Step> {
     steps
 }
 
-/// One script on one beginning.
+/// Runs one script from one initial state. `number` selects both.
 pub(crate) fn case(number: u64, tally: &Arc<Tally>) -> Result<(), String> {
     let (has_unified_cache, is_nearly_full) = (number.is_multiple_of(2), number / 2 % 2 == 1);
     let script = script(number / 4);
@@ -90,7 +92,7 @@ fn run(settings: &Settings, is_nearly_full: bool, script: &[Step], tally: &Arc<T
     let fs = settings.machine(1);
     let mut session = open(&fs, &world, settings)?;
     if is_nearly_full {
-        // What is left of the segment takes one record or none.
+        // Fill the segment until at most one more record fits.
         let large = [14_000, 14_000, 14_000, 14_000, 4800];
         session.send_sized(Acks::Synced, &large)?;
     }
@@ -104,11 +106,11 @@ fn run(settings: &Settings, is_nearly_full: bool, script: &[Step], tally: &Arc<T
         }
         match step {
             Step::Call(call) => {
-                session.call(*call, &mut random)?.map_err(|error| format!("step {at} was refused: {error}"))?;
+                session.call(*call, &mut random)?.map_err(|error| format!("step {at} failed: {error}"))?;
             }
             Step::Large => session.send_sized(Acks::Synced, &[15_000])?,
             Step::Close => {
-                session.close()?.map_err(|error| format!("step {at} was refused: {error}"))?;
+                session.close()?.map_err(|error| format!("step {at} failed: {error}"))?;
                 session = open(&fs, &world, settings)?;
             }
             Step::Abandon => {
@@ -123,7 +125,7 @@ fn run(settings: &Settings, is_nearly_full: bool, script: &[Step], tally: &Arc<T
 }
 
 fn open(fs: &Simulated, world: &Arc<World>, settings: &Settings) -> Result<Session, String> {
-    Session::open(fs, world, settings, Loss::Process)?.map_err(|error| format!("it does not open: {error}"))
+    Session::open(fs, world, settings, Loss::Process)?.map_err(|error| format!("cannot open the broker: {error}"))
 }
 
 fn look_at_all(fs: &Simulated, world: &World, random: &Mutex<Random>, tally: &Tally) {

@@ -1,8 +1,11 @@
-//! Row 3: the n-th operation fails, once or until the disk is mended, in a session and in recovery.
+//! Row 3: the n-th disk operation fails, once or until the disk is healed, during a session or during recovery.
 //!
-//! What must hold: nothing is acked on a partition whose sync failed until it was opened anew; what is refused without
-//! a fence is not in the log; other partitions go on once the disk does; and after all of it, everything acked before
-//! is there, also after one more power cut.
+//! The test checks that:
+//!
+//! - After a failed fsync, a partition acknowledges nothing until it is reopened.
+//! - A rejected record is not in the log, unless the error says that the partition has failed.
+//! - The other partitions work again once the disk does.
+//! - Every acknowledged record survives, even after a further power cut.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,7 +28,7 @@ pub(crate) struct Tally {
 
 const CALLS: u64 = 10;
 
-/// One workload, with a fault at each of its operations in turn.
+/// Runs one workload repeatedly, with a fault at each of its disk operations in turn.
 pub(crate) fn workload(seed: u64, tally: &Tally) -> Result<(), String> {
     for kind in [FaultKind::Eio, FaultKind::Enospc] {
         for times in [Times::Once, Times::Forever] {
@@ -47,7 +50,7 @@ pub(crate) fn workload(seed: u64, tally: &Tally) -> Result<(), String> {
     Ok(())
 }
 
-/// A session with a fault. Whether the fault was met.
+/// Runs a session with `fault` injected. Returns whether the session reached the failing operation.
 fn session(seed: u64, fault: Fault, tally: &Tally) -> Result<bool, String> {
     tally.sessions.fetch_add(1, Ordering::Relaxed);
     let mut random = Random::new(seed);
@@ -57,7 +60,7 @@ fn session(seed: u64, fault: Fault, tally: &Tally) -> Result<bool, String> {
     let from = fault.from;
     fs.fail(fault.clone());
     world.has_faults.store(true, Ordering::Relaxed);
-    // Who appended without waiting for the disk is not told that a sync has failed, and has no promise after it.
+    // A producer that does not wait for fsync is not notified when one fails. Its records then have no guarantee.
     let has_sync_failed = Arc::new(AtomicBool::new(false));
     let (flag, is_forever) = (Arc::clone(&has_sync_failed), fault.times == Times::Forever);
     fs.on_operation(move |_, operation| {
@@ -91,11 +94,11 @@ fn session(seed: u64, fault: Fault, tally: &Tally) -> Result<bool, String> {
                 };
                 is_typed(&error, tally)?;
                 if mended_at.is_some_and(|at| number >= at) && !error.is_fenced() {
-                    return Err(format!("call {number}, {call:?}, is refused though the disk was mended: {error}"));
+                    return Err(format!("call {number}, {call:?}, failed after the disk was healed: {error}"));
                 }
                 mended_at = mended_at.or(Some(number + 3));
             }
-            // What is durable can be read whatever happened.
+            // Durable records must stay readable after any fault.
             session.call(Call::Read(Visibility::Durable), &mut random)?.map_err(|error| error.to_string())?;
             if choice.one_in(3) {
                 if let Err(error) = session.close()? {
@@ -126,7 +129,7 @@ fn session(seed: u64, fault: Fault, tally: &Tally) -> Result<bool, String> {
     Ok(was_met)
 }
 
-/// A recovery with a fault. Whether the fault was met.
+/// Runs a recovery with `fault` injected. Returns whether the recovery reached the failing operation.
 fn recovery(seed: u64, loss: Loss, fault: Fault, tally: &Tally) -> Result<bool, String> {
     tally.recoveries.fetch_add(1, Ordering::Relaxed);
     let mut random = Random::new(seed);
@@ -143,12 +146,12 @@ fn recovery(seed: u64, loss: Loss, fault: Fault, tally: &Tally) -> Result<bool, 
     let fs = if loss == Loss::Power { fs.crash(random.next()) } else { fs.kill() };
     let from = fault.from;
     fs.fail(fault);
-    // A failure is said; nothing else is asked of it. A second try may meet the fault again.
+    // Recovery may fail, but only with a disk error. The second attempt may hit the fault again.
     for _ in 0..2 {
         let opened = image::open(&fs).and_then(|broker| broker.topic(image::TOPIC).open());
         if let Err(error) = opened {
             is_typed(&error, tally)?;
-            // What was not on the disk then may never be: a failed sync ends what `Appended` promises.
+            // Unsynced data may now never reach the disk: a failed fsync voids the guarantee of `Acks::Appended`.
             held(&world.model).partitions.iter_mut().for_each(|log| log.is_fenced = true);
         }
     }
@@ -159,14 +162,15 @@ fn recovery(seed: u64, loss: Loss, fault: Fault, tally: &Tally) -> Result<bool, 
         (0, _) => (fs.crash(choice.next()), Loss::Power),
         (1, Loss::Process) => (fs.kill(), loss),
         (_, Loss::Process) => (fs, loss),
-        // Half of it was put right before the process gave up.
+        // The process exited partway through recovery from the power cut.
         (_, _) => (fs, Loss::Both),
     };
     go_on(&fs, &world, &settings, loss, &mut choice)?;
     Ok(was_met)
 }
 
-/// The disk is well again: everything promised is there, and what is promised now is kept too.
+/// Reopens the healed disk and checks that all guaranteed records are present. Then writes more records and checks that
+/// they survive a power cut.
 fn go_on(
     fs: &Simulated,
     world: &Arc<World>,
@@ -175,24 +179,24 @@ fn go_on(
     random: &mut Random,
 ) -> Result<(), String> {
     let opened = Session::open(fs, world, settings, loss).map_err(|problem| format!("after {loss:?}: {problem}"))?;
-    let mut session = opened.map_err(|error| format!("it does not open again: {error}"))?;
+    let mut session = opened.map_err(|error| format!("cannot reopen the broker: {error}"))?;
     for call in [Call::SendBatch(Acks::Appended), Call::SendBatch(Acks::Synced), Call::Read(Visibility::Committed)] {
-        let called = session.call(call, random).map_err(|problem| format!("opened again, {problem}"))?;
-        called.map_err(|error| format!("opened again, {call:?} is refused: {error}"))?;
+        let called = session.call(call, random).map_err(|problem| format!("after reopening: {problem}"))?;
+        called.map_err(|error| format!("after reopening, {call:?} failed: {error}"))?;
     }
     for seed in [0, random.next()] {
         let looked = image::look(&fs.crash(seed), &held(&world.model), Loss::Power);
-        looked.map_err(|problem| format!("opened again after {loss:?}, and power lost with seed {seed}: {problem}"))?;
+        looked.map_err(|problem| format!("reopened after {loss:?}, then a power cut with seed {seed}: {problem}"))?;
     }
     session.abandon();
     Ok(())
 }
 
-/// A failing disk is said as what it is.
+/// Checks that `error` is one of the variants that report a disk failure.
 fn is_typed(error: &Error, tally: &Tally) -> Result<(), String> {
     tally.refusals.fetch_add(1, Ordering::Relaxed);
     match error {
         Error::Io { .. } | Error::StorageFull { .. } | Error::Fenced { .. } => Ok(()),
-        error => Err(format!("a failing disk is called {}: {error}", error.kind())),
+        error => Err(format!("a disk failure was reported as {}: {error}", error.kind())),
     }
 }

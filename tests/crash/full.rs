@@ -1,6 +1,8 @@
-//! Row 5: the disk is full. Every size that a disk may have, from what is there already, in small steps: an append that
-//! finds no room is refused as that and leaves nothing behind, what is there stays readable, and with room again the
-//! same session goes on. Recovery needs no room at all. The same holds for a process that runs out of file descriptors.
+//! Row 5: a full disk. The capacity grows from the space already used, in steps of 4 KiB.
+//!
+//! An append that does not fit must fail with a storage-full error and leave no trace. Existing records must stay
+//! readable, and the same session must continue once there is space again. Recovery must need no space at all. This
+//! file also tests running out of file descriptors.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,18 +18,18 @@ use crate::report::Row;
 use crate::session::{Call, Session, Settings, World, held};
 
 const STEP: u64 = 4096;
-/// Three segments and what goes with them.
+/// Number of capacity steps: enough for three segments and their auxiliary files.
 const STEPS: u64 = 56;
 const CALLS: usize = 40;
 
-/// One workload on disks of all sizes.
+/// Runs one workload at every disk capacity.
 pub(crate) fn workload(seed: u64, row: &Row) -> Result<(), String> {
     for step in 0..STEPS {
         if row.is_over() {
             return Ok(());
         }
         row.count(1);
-        one(seed, step, row).map_err(|problem| format!("{step} steps of room: {problem}"))?;
+        one(seed, step, row).map_err(|problem| format!("{step} steps of free space: {problem}"))?;
     }
     Ok(())
 }
@@ -41,14 +43,14 @@ fn one(seed: u64, step: u64, row: &Row) -> Result<(), String> {
     let fs = settings.machine(random.next()).with_allocation(allocation);
     let mut session = open(&fs, &world, &settings)?;
     if random.one_in(2) {
-        // Into the first segments, so that what is met is a roll.
+        // Write to the first segments now, so that a segment roll is what hits the limit.
         session.call(Call::SendBatch(Acks::Synced), &mut random)?.map_err(|error| error.to_string())?;
     }
     let used = used(&fs);
     fs.set_capacity(used + step * STEP);
     let mut refusals = 0;
     for number in 0..CALLS {
-        // Room again, in the middle of it all.
+        // Halfway through, check crashes on the full disk and then lift the limit.
         if number == CALLS / 2 {
             session.call(Call::Read(Visibility::Committed), &mut random)?.map_err(|error| error.to_string())?;
             let looked = image::look(&fs.crash(random.next()), &held(&world.model), Loss::Power);
@@ -72,7 +74,7 @@ fn one(seed: u64, step: u64, row: &Row) -> Result<(), String> {
 }
 
 fn open(fs: &Simulated, world: &Arc<World>, settings: &Settings) -> Result<Session, String> {
-    Session::open(fs, world, settings, Loss::Process)?.map_err(|error| format!("it does not open: {error}"))
+    Session::open(fs, world, settings, Loss::Process)?.map_err(|error| format!("cannot open the broker: {error}"))
 }
 
 fn used(fs: &Simulated) -> u64 {
@@ -110,8 +112,12 @@ fn recovery_takes_no_space_and_works_on_a_full_disk() {
             let topic = broker.topic("t").open().unwrap_or_else(|error| panic!("{allocation:?} {case}: {error}"));
             let acked = |topic: &Topic| values(topic).iter().filter(|value| *value == b"acked").count();
             assert_eq!(acked(&topic), 2, "{allocation:?} {case}");
-            assert!(used(&after) <= before, "{allocation:?} {case}: recovery has taken space");
-            topic.producer().expect("a producer").send(Record::new("acked")).expect("there is room again");
+            assert!(used(&after) <= before, "{allocation:?} {case}: recovery used extra space");
+            topic
+                .producer()
+                .expect("a producer")
+                .send(Record::new("send after freeing space"))
+                .expect("there is room again");
             let broker = image::open(&after.crash(0)).expect("a broker");
             assert_eq!(acked(&broker.topic("t").open().expect("the topic")), 3, "{allocation:?} {case}");
         }
@@ -130,7 +136,7 @@ fn running_out_of_descriptors_is_retriable_and_loses_nothing() {
             fs = if limit % 2 == 0 { fs.kill() } else { fs.crash(limit) };
         }
         fs.set_descriptor_limit(limit);
-        // Each refusal is followed by one more descriptor, so every operation that needs one more is refused once.
+        // Raise the limit by one after each failure, so that every operation that needs another descriptor fails once.
         let mut granted = limit;
         load(&fs, &mut acked, |error| {
             assert!(error.kind() == "io" && error.is_retriable() && granted < 30, "limit {granted}: {error}");
@@ -143,10 +149,10 @@ fn running_out_of_descriptors_is_retriable_and_loses_nothing() {
         let found = values(&image::open(&after).and_then(|broker| broker.topic("t").open()).expect("the topic"));
         assert!(acked.iter().all(|value| found.contains(value)), "limit {limit}: an acked record is lost");
     }
-    assert!(refusals > 20, "only {refusals} calls met the limit");
+    assert!(refusals > 20, "only {refusals} calls hit the limit");
 }
 
-/// Opens a broker and sends enough to roll two partitions. It repeats each call that fails, after telling `refused`.
+/// Opens a broker and sends enough to roll two partitions. Passes each error to `refused` and retries the call.
 #[cfg(unix)]
 fn load(fs: &Simulated, acked: &mut Vec<Vec<u8>>, mut refused: impl FnMut(headwater::Error)) {
     macro_rules! retried {

@@ -1,6 +1,7 @@
-//! Members of a group that come, go, stall, hold on to what they should give up, and commit, while the power is cut at
-//! any operation. The oracle: who owns what, and how far the group has committed, kept beside the broker by what its
-//! members were told.
+//! Row 7: group members join, leave, stall, delay revocations and commit, while the power is cut at any operation.
+//!
+//! The oracle tracks partition ownership and committed offsets outside the broker, from the events and results that the
+//! members receive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use crate::random::Random;
 
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// What was tried.
+/// Counters for the test report.
 #[derive(Default)]
 pub(crate) struct Tally {
     pub(crate) events: AtomicU64,
@@ -32,41 +33,41 @@ impl Tally {
     }
 }
 
-/// What the group has committed, as its members know it.
+/// Model of the group: its settings, partition owners and committed offsets, as the members observed them.
 struct Group {
     partitions: u32,
     assignor: Assignor,
     rebalance_timeout: Duration,
     clock: Clock,
-    /// By the model's own count: the manual clock's uptime.
+    /// Time elapsed on the manual clock.
     now: Duration,
-    /// Records sent by partition, all synced.
+    /// End offset of each partition. All of these records are synced.
     ends: BTreeMap<u32, u64>,
     committed: BTreeMap<u32, u64>,
-    /// Commits of which nobody knows whether they were noted: the machine went down meanwhile.
+    /// Commits with an unknown outcome, because the power was cut while they were in flight.
     unknown: BTreeMap<u32, BTreeSet<u64>>,
     owners: BTreeMap<u32, u64>,
 }
 
-/// One consumer and what it was told.
+/// One consumer, with the state derived from the events that it received.
 struct Person {
     id: u64,
-    /// Its name in the group, as long as it is that member.
+    /// The consumer's member ID. It changes when the consumer is evicted and rejoins.
     member: Option<String>,
     consumer: Consumer,
-    /// Partitions that it reads, each with the next offset that it will be lent.
+    /// Assigned partitions, each with the next offset that a poll must return.
     reads: BTreeMap<u32, u64>,
     finishing: Vec<(Duration, Revoked)>,
-    /// What it was finishing when it was evicted: nobody waits for that any more.
+    /// Revocations that were pending when the member was evicted. The group no longer waits for them.
     stale: Vec<Revoked>,
     last_poll: Duration,
-    /// When it last knew all that the group wanted of it: news come one at a poll.
+    /// The last time at which the member had no undelivered group event. Each poll delivers at most one event.
     all_heard: Duration,
-    /// It has been late: whoever looks may evict it, or has.
+    /// True if the member has missed a deadline, so that the group may evict it or has already done so.
     was_late: bool,
 }
 
-/// A session's end that is nobody's fault.
+/// The reason why a session ended early: an injected power cut, or a violated invariant.
 enum Stop {
     Cut,
     Violation(String),
@@ -78,7 +79,7 @@ impl From<String> for Stop {
     }
 }
 
-/// A few sessions on one machine. Says what was found wrong.
+/// Runs several sessions on one simulated disk, with a crash after each. Returns the first violation as an error.
 pub(crate) fn life(seed: u64, tally: &Tally) -> Result<(), String> {
     let mut random = Random::new(seed);
     let assignors = [Assignor::CooperativeSticky, Assignor::CooperativeSticky, Assignor::Sticky, Assignor::Range];
@@ -95,9 +96,9 @@ pub(crate) fn life(seed: u64, tally: &Tally) -> Result<(), String> {
     };
     let mut fs = Simulated::new(random.next());
     {
-        let broker = group.open(&fs).map_err(|error| format!("it does not open: {error}"))?;
+        let broker = group.open(&fs).map_err(|error| format!("cannot open the broker: {error}"))?;
         let made = broker.topic("t").partitions(group.partitions).segment_bytes(64 << 10).create();
-        made.map_err(|error| format!("no topic: {error}"))?;
+        made.map_err(|error| format!("cannot create the topic: {error}"))?;
     }
     let sessions = 1 + random.below(3);
     for session in 0..=sessions {
@@ -113,7 +114,7 @@ pub(crate) fn life(seed: u64, tally: &Tally) -> Result<(), String> {
         match lived {
             Ok(()) => {}
             Err(Stop::Cut) if !is_last => Tally::add(&tally.cuts),
-            Err(Stop::Cut) => return Err("the last session lost its power".into()),
+            Err(Stop::Cut) => return Err("the last session hit a disk error without a power cut".into()),
             Err(Stop::Violation(problem)) => return Err(format!("session {session}: {problem}")),
         }
         fs = if random.one_in(4) { fs.kill() } else { fs.crash(random.next()) };
@@ -128,7 +129,7 @@ impl Group {
 
     fn session(&mut self, fs: &Simulated, is_last: bool, random: &mut Random, tally: &Tally) -> Result<(), Stop> {
         self.owners.clear();
-        let broker = self.open(fs).map_err(|error| cut_or(&error, "it does not open"))?;
+        let broker = self.open(fs).map_err(|error| cut_or(&error, "cannot open the broker"))?;
         let mut people: Vec<Person> = Vec::new();
         for number in 0..random.below(80) {
             self.step(&broker, &mut people, number, random, tally)?;
@@ -173,7 +174,7 @@ impl Group {
         let consumer = broker.consumer("g", Start::Earliest).topics(["t"]).assignor(self.assignor);
         let consumer = consumer.poll_timeout(POLL_TIMEOUT).rebalance_timeout(self.rebalance_timeout);
         let consumer = consumer.max_poll_records(3).commit_acks(Acks::Synced).build();
-        let consumer = consumer.map_err(|error| cut_or(&error, "no consumer"))?;
+        let consumer = consumer.map_err(|error| cut_or(&error, "cannot build the consumer"))?;
         let (reads, finishing, stale) = (BTreeMap::new(), Vec::new(), Vec::new());
         Ok(Person {
             id,
@@ -189,7 +190,7 @@ impl Group {
     }
 
     fn leave(&mut self, person: Person) {
-        // What it is still finishing goes with it.
+        // The member's pending revocations are dropped with it.
         self.owners.retain(|_, owner| *owner != person.id);
     }
 
@@ -198,7 +199,7 @@ impl Group {
         self.now += time;
         for person in people {
             let is_holding = |(since, _): &(Duration, Revoked)| self.now >= *since + self.rebalance_timeout;
-            // Something may be wanted back that it has not heard of.
+            // The group may have revoked a partition without the member having seen the event yet.
             let is_deaf = self.now >= person.all_heard + self.rebalance_timeout;
             let is_silent = self.now >= person.last_poll + POLL_TIMEOUT;
             person.was_late |= is_silent || is_deaf || person.finishing.iter().any(is_holding);
@@ -206,13 +207,13 @@ impl Group {
     }
 
     fn send(&mut self, broker: &Broker, random: &mut Random) -> Result<(), Stop> {
-        let topic = broker.topic("t").open().map_err(|error| cut_or(&error, "no topic"))?;
-        let mut producer = topic.producer().map_err(|error| cut_or(&error, "no producer"))?;
+        let topic = broker.topic("t").open().map_err(|error| cut_or(&error, "cannot open the topic"))?;
+        let mut producer = topic.producer().map_err(|error| cut_or(&error, "cannot build the producer"))?;
         for _ in 0..1 + random.below(6) {
             let partition = random.below(u64::from(self.partitions)) as u32;
             let sent = producer.send(Record::new("v").partition(partition));
-            // One that was not acked may be there or not; it is lent like any other.
-            let sent = sent.map_err(|refused| cut_or(&refused.error, "not sent"))?;
+            // An unacknowledged record may or may not be in the log. If it is, consumers receive it like any other.
+            let sent = sent.map_err(|refused| cut_or(&refused.error, "the send failed"))?;
             self.ends.insert(partition, sent.offset + 1);
         }
         Ok(())
@@ -225,14 +226,14 @@ impl Group {
         polled
     }
 
-    /// One that is another member by now was evicted: what it was finishing is nobody's affair any more.
+    /// Detects an eviction by the change of member ID, and marks the member's pending revocations as stale.
     fn notice(&mut self, person: &mut Person) -> Result<(), Stop> {
         let member = person.consumer.member_id();
         if member == person.member {
             return Ok(());
         }
         if !person.was_late {
-            return Err(format!("member {} was evicted, and was never late", person.id).into());
+            return Err(format!("member {} was evicted without missing a deadline", person.id).into());
         }
         (person.member, person.was_late) = (member, false);
         for (_, revoked) in person.finishing.drain(..) {
@@ -253,21 +254,25 @@ impl Group {
         let Person { id, consumer, reads, finishing, last_poll, all_heard, .. } = &mut people[at];
         let (id, polled) = (*id, consumer.poll_event(Duration::ZERO));
         *last_poll = now;
-        // What is revoked may be wanted back since then.
+        // A revocation delivered by this poll may have started as early as this.
         let since = *all_heard;
         if matches!(polled, Ok(None | Some(Event::Records(_)))) {
             *all_heard = now;
         }
         Tally::add(&tally.events);
-        let assigned = match polled.map_err(|error| cut_or(&error, "a poll fails"))? {
+        let assigned = match polled.map_err(|error| cut_or(&error, "the poll failed"))? {
             None => return Ok(()),
             Some(Event::Records(batch)) => {
                 let mut ends = BTreeMap::new();
                 for record in &batch {
                     let place = reads.get_mut(&record.partition());
-                    let place = place.ok_or_else(|| format!("member {id} was lent {} unasked", record.partition()))?;
+                    let place = place.ok_or_else(|| {
+                        format!("member {id} received a record of unassigned partition {}", record.partition())
+                    })?;
                     if record.offset() != *place {
-                        return Err(format!("member {id} was lent {} instead of {place}", record.offset()).into());
+                        return Err(
+                            format!("member {id} received offset {} instead of {place}", record.offset()).into()
+                        );
                     }
                     *place += 1;
                     ends.insert(record.partition(), *place);
@@ -282,9 +287,10 @@ impl Group {
             Some(Event::Revoked(revoked)) => {
                 for (partition, position) in revoked.positions() {
                     if reads.remove(&partition.partition) != Some(position) {
-                        return Err(
-                            format!("member {id} is to give up {partition} at {position}, which it has not").into()
-                        );
+                        return Err(format!(
+                            "{partition} was revoked from member {id} at {position}, which is not its position"
+                        )
+                        .into());
                     }
                 }
                 finishing.push((since, revoked));
@@ -292,7 +298,7 @@ impl Group {
             }
             Some(Event::Lost(lost)) => {
                 if !was_late {
-                    return Err(format!("member {id} was evicted, and was never late").into());
+                    return Err(format!("member {id} was evicted without missing a deadline").into());
                 }
                 Tally::add(&tally.evictions);
                 for partition in lost {
@@ -301,7 +307,7 @@ impl Group {
                 self.owners.retain(|_, owner| *owner != id);
                 return Ok(());
             }
-            Some(_) => return Err("an event of another kind".to_string().into()),
+            Some(_) => return Err("unexpected kind of event".to_string().into()),
         };
         for (partition, position) in assigned {
             let partition = partition.partition;
@@ -309,7 +315,7 @@ impl Group {
             if let Some(owner) = self.owners.insert(partition, id).filter(|owner| *owner != id) {
                 let other = people.iter_mut().find(|person| person.id == owner);
                 if !other.is_some_and(|other| other.was_late) {
-                    return Err(format!("members {owner} and {id} own partition {partition}").into());
+                    return Err(format!("members {owner} and {id} both own partition {partition}").into());
                 }
             }
             Tally::add(&tally.handovers);
@@ -318,13 +324,13 @@ impl Group {
         Ok(())
     }
 
-    /// A partition is begun where the group has committed, or may have.
+    /// Checks that a newly assigned partition starts at the committed offset, or at a commit with an unknown outcome.
     fn check_position(&mut self, partition: u32, position: u64) -> Result<(), Stop> {
         let known = self.committed.get(&partition).copied().unwrap_or(0);
         let unknown = self.unknown.remove(&partition).unwrap_or_default();
         if position != known && !unknown.contains(&position) {
             return Err(
-                format!("partition {partition} is begun at {position}; committed was {known}, or {unknown:?}").into()
+                format!("partition {partition} starts at {position}; expected {known} or one of {unknown:?}").into()
             );
         }
         self.committed.insert(partition, position);
@@ -359,12 +365,12 @@ impl Group {
                 for (partition, end) in ends {
                     self.unknown.entry(*partition).or_default().insert(*end);
                 }
-                Err(cut_or(&error, "a commit fails"))
+                Err(cut_or(&error, "the commit failed"))
             }
         }
     }
 
-    /// Commits what was lent at some time before.
+    /// Commits the member's current positions, some time after the poll that returned the records.
     fn commit_late(&mut self, person: &mut Person, tally: &Tally) -> Result<(), Stop> {
         let Person { id, consumer, reads, was_late, .. } = person;
         let read = consumer.positions().into_iter().filter(|(partition, _)| reads.contains_key(&partition.partition));
@@ -373,13 +379,13 @@ impl Group {
         self.note_commit(*id, *was_late, &ends, consumer.commit_offsets(offsets), tally)
     }
 
-    /// Finishes, or lets go of, what it was told to give up.
+    /// Completes one pending revocation, with or without a commit. A stale revocation's commit must be rejected.
     fn finish_one(&mut self, person: &mut Person, random: &mut Random, tally: &Tally) -> Result<(), Stop> {
         if let Some(stale) = person.stale.pop() {
             return match stale.commit_positions() {
                 Err(Error::Evicted { .. }) => Ok(()),
-                Err(error) => Err(cut_or(&error, "a commit of one that was evicted")),
-                Ok(()) => Err(format!("a commit of {}, who was evicted, was taken", person.id).into()),
+                Err(error) => Err(cut_or(&error, "unexpected error from an evicted member's commit")),
+                Ok(()) => Err(format!("a commit by evicted member {} was accepted", person.id).into()),
             };
         }
         let Some((_, revoked)) = person.finishing.pop() else { return Ok(()) };
@@ -396,7 +402,7 @@ impl Group {
         noted
     }
 
-    /// Lets go of everything that it was told to give up.
+    /// Completes all of the member's pending revocations without committing.
     fn let_go(&mut self, person: &mut Person) {
         for (_, revoked) in person.finishing.drain(..) {
             let given: BTreeSet<u32> = revoked.positions().map(|(partition, _)| partition.partition).collect();
@@ -404,11 +410,11 @@ impl Group {
         }
     }
 
-    /// Everybody gives up, polls and commits until all is done.
+    /// Makes all members release revoked partitions, poll and commit until every record is consumed.
     fn finish(&mut self, broker: &Broker, mut people: Vec<Person>, tally: &Tally) -> Result<(), Stop> {
         people.iter_mut().for_each(|person| self.let_go(person));
         people.push(self.join(broker, u64::MAX)?);
-        // Whoever was late may find out now, and members may follow one another.
+        // A late member may only now learn of its eviction, and a partition may change owner more than once.
         self.pass_time(&mut people, Duration::ZERO);
         let most = 100 + self.ends.values().sum::<u64>();
         for round in 0.. {
@@ -423,28 +429,28 @@ impl Group {
                 break;
             }
             if round > most {
-                return Err("the group does not come to rest".to_string().into());
+                return Err("the group did not stabilize".to_string().into());
             }
         }
-        // What was lent before, and left without a commit.
+        // Commit the records that earlier polls returned without a commit.
         for Person { id, consumer, reads, .. } in &people {
             self.note_commit(*id, false, reads, consumer.commit_offsets(consumer.positions()), tally)?;
         }
         let read: BTreeSet<u32> = people.iter().flat_map(|person| person.reads.keys().copied()).collect();
         if read.len() as u32 != self.partitions {
-            return Err(format!("of {} partitions {read:?} are read at the end", self.partitions).into());
+            return Err(format!("of {} partitions, only {read:?} are assigned at the end", self.partitions).into());
         }
         for (partition, end) in &self.ends {
             let committed = self.committed.get(partition).copied().unwrap_or(0);
             if committed < *end {
-                return Err(format!("partition {partition} was read to {committed} of {end}").into());
+                return Err(format!("partition {partition} is committed up to {committed} of {end}").into());
             }
         }
         Ok(())
     }
 }
 
-/// A machine without power answers nothing.
+/// Classifies an error: a disk error means that the power was cut, and any other error is a violation.
 fn cut_or(error: &Error, what: &str) -> Stop {
     match error {
         Error::Io { .. } | Error::Fenced { .. } => Stop::Cut,

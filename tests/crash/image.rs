@@ -1,4 +1,4 @@
-//! A look at what a crash left: opens it as a program would, reads everything, and holds it against the model.
+//! Verification of a crashed disk: opens it as an application would, reads every record and compares with the model.
 
 use std::time::Duration;
 
@@ -12,31 +12,31 @@ pub(crate) const DIR: &str = "/data";
 pub(crate) const TOPIC: &str = "orders";
 pub(crate) const GROUP: &str = "billing";
 
-/// What was found, still open.
+/// The state found after recovery, with the broker still open.
 pub(crate) struct Found {
     pub(crate) broker: Broker,
-    /// `None` where the crash took the topic's creation back.
+    /// The topic, or `None` if the crash undid its creation.
     pub(crate) topic: Option<Topic>,
-    /// Where each partition ends.
+    /// End offset of each partition.
     pub(crate) ends: Vec<u64>,
-    /// How far the group is, by partition; empty where the model has no group.
+    /// The group's committed offset in each partition. Empty if the model has no group.
     pub(crate) committed: Vec<Option<u64>>,
 }
 
-/// Opens a broker on a simulated machine: no thread, no clock but ours, the whole disk to itself.
+/// Opens a broker on a simulated disk, with no background threads, a manual clock and no free-space reserve.
 pub(crate) fn open(fs: &Simulated) -> Result<Broker, Error> {
     let clock = Clock::manual(Timestamp(1_700_000_000_000));
     Broker::builder().fs(fs.clone()).data_dir(DIR).clock(clock).min_free_bytes(0).open()
 }
 
-/// Opens what is there, reads all of it and checks it.
+/// Opens the broker, reads all records and committed offsets, and checks them against the model.
 pub(crate) fn look(fs: &Simulated, model: &Model, loss: Loss) -> Result<Found, String> {
-    let broker = open(fs).map_err(|error| format!("the broker does not open: {error}"))?;
+    let broker = open(fs).map_err(|error| format!("cannot open the broker: {error}"))?;
     let topic = match broker.topic(TOPIC).open() {
         Err(Error::UnknownTopic { .. }) if !model.exists => {
             return Ok(Found { broker, topic: None, ends: Vec::new(), committed: Vec::new() });
         }
-        opened => opened.map_err(|error| format!("the topic does not open: {error}"))?,
+        opened => opened.map_err(|error| format!("cannot open the topic: {error}"))?,
     };
     check_reports(&topic, loss)?;
     let ends = read(&topic, model, Visibility::Committed)?;
@@ -44,7 +44,7 @@ pub(crate) fn look(fs: &Simulated, model: &Model, loss: Loss) -> Result<Found, S
         let at = |problem| format!("partition {partition}: {problem}");
         let published = topic.offsets(partition as u32).map_err(|error| error.to_string())?.end;
         if published != *end {
-            return Err(at(format!("reading ended at {end}, the log says {published}")));
+            return Err(at(format!("reading ended at {end}, but the log end offset is {published}")));
         }
         model.partitions[partition].check_end(*end, loss).map_err(at)?;
     }
@@ -67,7 +67,7 @@ pub(crate) fn read(topic: &Topic, model: &Model, visibility: Visibility) -> Resu
     let mut consumer = consumer.build().map_err(refused)?;
     while let Some(batch) = consumer.poll(Duration::ZERO).map_err(refused)? {
         if !batch.skipped().is_empty() {
-            return Err(format!("damage was passed over: {:?}", batch.skipped()));
+            return Err(format!("corrupt ranges were skipped: {:?}", batch.skipped()));
         }
         for record in &batch {
             let partition = record.partition() as usize;
@@ -91,11 +91,11 @@ fn check_reports(topic: &Topic, loss: Loss) -> Result<(), String> {
             _ => true,
         };
         if !is_plausible || !report.skipped.is_empty() || report.end_offset != metrics.log_end {
-            return Err(format!("a report that cannot be, after {loss:?}: {report:?} with {metrics:?}"));
+            return Err(format!("impossible recovery report after {loss:?}: {report:?} with {metrics:?}"));
         }
-        // What is read now must not be taken back by the next power cut.
+        // Records that are readable now must survive the next power cut.
         if (loss == Loss::Power || report.ended == Ended::MachineDied) && metrics.durable_end != metrics.log_end {
-            return Err(format!("what was recovered is not durable: {metrics:?}"));
+            return Err(format!("the recovered records are not durable: {metrics:?}"));
         }
     }
     Ok(())
@@ -103,7 +103,7 @@ fn check_reports(topic: &Topic, loss: Loss) -> Result<(), String> {
 
 fn find_commits(broker: &Broker, topic: &Topic) -> Result<Vec<Option<u64>>, String> {
     let consumer = broker.consumer(GROUP, Start::Earliest).topics([TOPIC]).build();
-    let consumer = consumer.map_err(|error| format!("the group cannot be joined: {error}"))?;
+    let consumer = consumer.map_err(|error| format!("cannot join the group: {error}"))?;
     let name = |partition| TopicPartition { topic: topic.name().clone(), partition };
     Ok((0..topic.config().partitions).map(|partition| consumer.committed(&name(partition))).collect())
 }

@@ -1,8 +1,8 @@
-//! Row 8: the log of committed offsets is written anew, and the power is cut or the process killed at every operation
-//! of that, with commits in between. A group is never found elsewhere than where it was last acked to be, or later.
+//! Row 8: power loss or a kill at every operation while the changelog of committed offsets is rewritten, with
+//! concurrent commits. A group's offset must be the last acknowledged one, or one that was attempted later.
 //!
-//! A life begins on a machine whose log is about to be written anew: 86 groups, three partitions, and records enough
-//! for two segments, so that the first one goes.
+//! Each run starts from a changelog that is about to be rewritten. It has 86 groups with three partitions each, and
+//! enough records to fill two segments, so that the rewrite deletes the first.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,28 +21,28 @@ const TOPIC: &str = "t";
 const PARTITIONS: u32 = 3;
 const RECORDS: u64 = 100;
 const GROUPS: usize = 86;
-/// It alone commits while the log is written anew.
+/// The only group that commits during a rewrite.
 const BYSTANDER: usize = 0;
-/// Records of the log of offsets on the machines that lives begin on: a few less than it takes.
+/// Number of changelog records at the start of a run: ten fewer than trigger a rewrite.
 const FILLED: usize = 4096 + 4 * GROUPS * PARTITIONS as usize - 10;
 
 #[derive(Default)]
 pub(crate) struct Tally {
     pub(crate) states: AtomicU64,
     pub(crate) rewrites: AtomicU64,
-    /// Commits in the middle of one.
+    /// Commits made during another call's fsync, which may be part of a rewrite.
     pub(crate) between: AtomicU64,
 }
 
-/// A group in a partition.
+/// A group number and a partition.
 type Place = (usize, u32);
 
-/// What may be found of one group in one partition.
+/// The committed offsets that recovery may find for one group in one partition.
 #[derive(Clone, Default, Debug)]
 struct Noted {
-    /// After a kill, if nothing is under way.
+    /// The offset expected after a kill, unless a commit is in flight.
     appended: Option<u64>,
-    /// After a power cut, if nothing was tried since.
+    /// The offset expected after a power cut, unless a later commit was attempted.
     synced: Option<u64>,
     tried: Vec<Option<u64>>,
     under_way: Option<Option<u64>>,
@@ -54,7 +54,7 @@ impl Noted {
             Loss::Process => found == self.appended || self.under_way == Some(found),
             _ => found == self.synced || self.tried.contains(&found),
         };
-        if is_right { Ok(()) } else { Err(format!("{found:?} is found after the loss of {loss:?}, of {self:?}")) }
+        if is_right { Ok(()) } else { Err(format!("found {found:?} after {loss:?} loss; the model has {self:?}")) }
     }
 }
 
@@ -65,9 +65,9 @@ struct World {
     random: Mutex<Random>,
     violation: Mutex<Option<String>>,
     tally: Arc<Tally>,
-    /// Reads for [`BYSTANDER`]; taken while it commits.
+    /// The consumer of [`BYSTANDER`]. It is taken out of the mutex while it commits.
     bystander: Mutex<Option<Consumer>>,
-    /// Operations left until the machine is copied as a crash would leave it, for the next session.
+    /// Operations left until the disk is forked with a crash. The next session starts from that fork.
     until_copied: AtomicU64,
     copied: Mutex<Option<(Simulated, Model)>>,
 }
@@ -82,23 +82,23 @@ fn place(partition: u32) -> TopicPartition {
 
 fn open(fs: &Simulated) -> Result<Broker, String> {
     let broker = Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0).open();
-    broker.map_err(|error| format!("the broker does not open: {error}"))
+    broker.map_err(|error| format!("cannot open the broker: {error}"))
 }
 
-/// What a group has committed, by partition.
+/// Returns a group's committed offsets by partition.
 fn committed(broker: &Broker, group: usize) -> Result<BTreeMap<u32, u64>, String> {
     let offsets = broker.group(&name(group)).offsets().map_err(|error| format!("group {group}: {error}"))?;
     Ok(offsets.into_iter().map(|of| (of.partition.partition, of.offset)).collect())
 }
 
-/// Looks at what a crash would leave.
+/// Checks the committed offsets on a crashed disk. Returns the model, updated with the offsets found.
 fn look(fs: &Simulated, model: &Model, loss: Loss) -> Result<Model, String> {
     let broker = open(fs)?;
     let mut found = model.clone();
     for group in 0..GROUPS {
         let offsets = committed(&broker, group)?;
         for partition in 0..PARTITIONS {
-            let noted = found.get_mut(&(group, partition)).expect("all places are there");
+            let noted = found.get_mut(&(group, partition)).expect("the model has every group and partition");
             let offset = offsets.get(&partition).copied();
             noted.expect(offset, loss).map_err(|problem| format!("group {group}, partition {partition}: {problem}"))?;
             (noted.appended, noted.under_way) = (offset, None);
@@ -113,8 +113,7 @@ fn look(fs: &Simulated, model: &Model, loss: Loss) -> Result<Model, String> {
     Ok(found)
 }
 
-/// The machines that lives begin on: with and without one cache for both ways, with and without a kernel that writes
-/// back by itself.
+/// Returns the four initial disks: with and without a unified page cache, and with and without kernel write-back.
 fn beginnings() -> &'static [Simulated; 4] {
     static MADE: OnceLock<[Simulated; 4]> = OnceLock::new();
     MADE.get_or_init(|| {
@@ -131,7 +130,7 @@ fn beginnings() -> &'static [Simulated; 4] {
 }
 
 fn fill(fs: &Simulated) {
-    let broker = open(fs).expect("a new machine");
+    let broker = open(fs).expect("open an empty disk");
     let topic = broker.topic(TOPIC).partitions(PARTITIONS).segment_bytes(64 << 10).create().expect("a topic");
     let mut producer = topic.producer().expect("a producer");
     for partition in 0..PARTITIONS {
@@ -154,12 +153,12 @@ fn fill(fs: &Simulated) {
     broker.close(Duration::from_secs(60)).expect("closed");
 }
 
-/// What a group has committed everywhere when a life begins.
+/// Returns the offset that a group has committed in every partition at the start of a run.
 fn first_offset(group: usize) -> u64 {
     group as u64 % 50
 }
 
-/// One life: a few sessions, each on what a crash of the one before has left.
+/// Runs three sessions. Each starts from a crash of the previous one.
 pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     let mut random = Random::new(seed);
     let mut fs = random.pick(&[0, 1, 2, 3].map(|number: usize| &beginnings()[number])).crash(random.next());
@@ -188,7 +187,8 @@ pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
             let model = held(&world.model).clone();
             (fs.crash(random.next()), model)
         });
-        model = look(&next.crash(1), &before, Loss::Power).map_err(|problem| format!("after {session}: {problem}"))?;
+        model = look(&next.crash(1), &before, Loss::Power)
+            .map_err(|problem| format!("after session {session}: {problem}"))?;
         fs = next;
     }
     Ok(())
@@ -209,7 +209,7 @@ fn live(fs: &Simulated, world: &Arc<World>, random: &mut Random) -> Result<(), S
             _ => world.set(&broker, random),
         };
         called.map_err(|problem| format!("call {number}, of kind {call}: {problem}"))?;
-        world.look(fs, || format!("behind call {number}"));
+        world.look(fs, || format!("after call {number}"));
         if let Some(problem) = held(&world.violation).take() {
             return Err(problem);
         }
@@ -217,17 +217,17 @@ fn live(fs: &Simulated, world: &Arc<World>, random: &mut Random) -> Result<(), S
     Ok(())
 }
 
-/// Anybody but the bystander.
+/// Picks a random group other than the bystander.
 fn any_group(random: &mut Random) -> usize {
     1 + random.index(GROUPS - 1)
 }
 
 fn refused(error: Error) -> String {
-    format!("refused: {error}")
+    format!("the call failed: {error}")
 }
 
 impl World {
-    /// Sets a group to another place in some partitions, in one of them perhaps several times over.
+    /// Sets random offsets for a random group. A partition may be set more than once in the same call.
     fn set(&self, broker: &Broker, random: &mut Random) -> Result<(), String> {
         let group = any_group(random);
         let count = 1 + random.index(6);
@@ -260,7 +260,7 @@ impl World {
         Ok(())
     }
 
-    /// A consumer comes, reads on, commits and goes.
+    /// Makes a consumer join a random group, poll once, commit and leave.
     fn commit(&self, broker: &Broker, random: &mut Random) -> Result<(), String> {
         let group = any_group(random);
         let acks = random.pick(&[Acks::Appended, Acks::Synced]);
@@ -269,7 +269,7 @@ impl World {
         self.commit_next(&mut consumer, group, acks).map_err(refused)
     }
 
-    /// Reads on, and commits that.
+    /// Polls once and commits the records returned.
     fn commit_next(&self, consumer: &mut Consumer, group: usize, acks: Acks) -> Result<(), Error> {
         let Some(batch) = consumer.poll(Duration::ZERO)? else { return Ok(()) };
         let read: BTreeMap<u32, u64> = batch.iter().map(|record| (record.partition(), record.offset() + 1)).collect();
@@ -283,7 +283,7 @@ impl World {
     fn begin(&self, group: usize, offsets: impl IntoIterator<Item = (u32, Option<u64>)>) {
         let mut model = held(&self.model);
         for (partition, offset) in offsets {
-            let noted = model.get_mut(&(group, partition)).expect("all places are there");
+            let noted = model.get_mut(&(group, partition)).expect("the model has every group and partition");
             noted.tried.push(offset);
             noted.under_way = Some(offset);
         }
@@ -292,7 +292,7 @@ impl World {
     fn end(&self, group: usize, offsets: impl IntoIterator<Item = (u32, Option<u64>)>, acks: Acks) {
         let mut model = held(&self.model);
         for (partition, offset) in offsets {
-            let noted = model.get_mut(&(group, partition)).expect("all places are there");
+            let noted = model.get_mut(&(group, partition)).expect("the model has every group and partition");
             (noted.appended, noted.under_way) = (offset, None);
             if acks == Acks::Synced {
                 noted.synced = offset;
@@ -309,27 +309,27 @@ impl World {
         self.look(fs, || {
             format!("before operation {}, {:?} of {:?}", operation.number, operation.kind, operation.path)
         });
-        // While somebody waits for the disk, perhaps in the middle of a rewrite: others commit meanwhile.
+        // Commit from another group while this call waits for an fsync, possibly in the middle of a rewrite.
         if operation.kind == OpKind::SyncData && is_segment && held(&self.random).one_in(2) {
             self.commit_between(fs);
         }
     }
 
     fn commit_between(&self, fs: &Simulated) {
-        // Taken already: this is an operation of that commit.
+        // If the consumer is already taken, this operation belongs to the bystander's own commit.
         let Some(mut consumer) = held(&self.bystander).take() else { return };
         let committed = self.commit_next(&mut consumer, BYSTANDER, Acks::Appended);
         *held(&self.bystander) = Some(consumer);
         match committed {
             Ok(()) => {
                 self.tally.between.fetch_add(1, Ordering::Relaxed);
-                self.look(fs, || "behind a commit in between".into());
+                self.look(fs, || "after a concurrent commit".into());
             }
-            Err(error) => _ = held(&self.violation).get_or_insert(format!("a commit in between: {error}")),
+            Err(error) => _ = held(&self.violation).get_or_insert(format!("a concurrent commit failed: {error}")),
         }
     }
 
-    /// Looks at what a power cut would leave now, and now and then at what a kill would.
+    /// Checks the state that a power cut would leave now, and one time in three also the state after a kill.
     fn look(&self, fs: &Simulated, at: impl Fn() -> String) {
         if held(&self.violation).is_some() {
             return;

@@ -1,5 +1,6 @@
-//! Parallel work over keys while the power is cut at any operation, or in the middle of a record. The oracle: which
-//! records were worked on to their end, and how far an orderly end of the work had committed.
+//! Row 12: `for_each_key` with a power cut at any disk operation, or while a record is being processed.
+//!
+//! The oracle tracks which records were fully processed, and which offsets the last clean finish committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -12,7 +13,7 @@ use headwater::{Broker, Consumer, ForEachKeyError, Record, Start, TopicName, Top
 
 use crate::random::Random;
 
-/// What was tried.
+/// Counters for the test report.
 #[derive(Default)]
 pub(crate) struct Tally {
     pub(crate) states: AtomicU64,
@@ -22,23 +23,23 @@ pub(crate) struct Tally {
 
 type Place = (u32, u64);
 
-/// What is known besides the broker.
+/// The expected state, kept outside the broker.
 #[derive(Default)]
 struct Model {
-    /// By partition: how many records there are, all synced.
+    /// Number of records in each partition. All of them are synced.
     ends: BTreeMap<u32, u64>,
     done: Mutex<BTreeSet<Place>>,
-    /// What was committed when a run ended in order.
+    /// The offsets committed by the last run that finished cleanly.
     committed: BTreeMap<u32, u64>,
 }
 
-/// A few sessions on one machine, the last of which is left alone. Says what was found wrong.
+/// Runs several sessions on one simulated disk, with no power cut in the last. Returns the first violation as an error.
 pub(crate) fn life(seed: u64, tally: &Tally) -> Result<(), String> {
     let mut random = Random::new(seed);
     let mut fs = Simulated::new(random.next());
     let partitions = 1 + random.below(3) as u32;
     let mut model = Model::default();
-    send(&fs, partitions, &mut random, &mut model).map_err(|error| format!("nothing can be sent: {error}"))?;
+    send(&fs, partitions, &mut random, &mut model).map_err(|error| format!("cannot send the records: {error}"))?;
     let sessions = 1 + random.below(4);
     for session in 0..=sessions {
         let is_last = session == sessions;
@@ -54,9 +55,9 @@ pub(crate) fn life(seed: u64, tally: &Tally) -> Result<(), String> {
         fs = if random.one_in(4) { fs.kill() } else { fs.crash(random.next()) };
         tally.states.fetch_add(1, Ordering::Relaxed);
     }
-    let done = model.done.into_inner().expect("nobody panics under it");
+    let done = model.done.into_inner().expect("the lock is not poisoned");
     let all: u64 = model.ends.values().sum();
-    if done.len() as u64 == all { Ok(()) } else { Err(format!("{} of {all} records were worked on", done.len())) }
+    if done.len() as u64 == all { Ok(()) } else { Err(format!("only {} of {all} records were processed", done.len())) }
 }
 
 fn open(fs: &Simulated) -> headwater::Result<Broker> {
@@ -79,8 +80,8 @@ impl Model {
         let member = || open(fs)?.consumer("g", Start::Earliest).topics(["t"]).build();
         let mut consumer = match member() {
             Ok(consumer) => consumer,
-            Err(_) if !is_last => return Ok(()), // the power was cut before it began
-            Err(error) => return Err(format!("it does not open: {error}")),
+            Err(_) if !is_last => return Ok(()), // the power was cut during startup
+            Err(error) => return Err(format!("cannot open the consumer: {error}")),
         };
         self.check(&consumer)?;
         let cut_in = if is_last { u64::MAX } else { random.below(120) };
@@ -90,10 +91,10 @@ impl Model {
         let ended = run.commit_every(commit_every).idle_timeout(Duration::ZERO).run(|record| {
             if begun.fetch_add(1, Ordering::Relaxed) == cut_in {
                 fs.cut_power();
-                return Ok(()); // not done: nobody has seen the end of it
+                return Ok(()); // the record does not count as processed
             }
             let is_new =
-                self.done.lock().expect("nobody panics under it").insert((record.partition(), record.offset()));
+                self.done.lock().expect("the lock is not poisoned").insert((record.partition(), record.offset()));
             if !is_new {
                 tally.again.fetch_add(1, Ordering::Relaxed);
             }
@@ -106,22 +107,22 @@ impl Model {
                 self.check(&consumer)
             }
             Err(ForEachKeyError::Consumer(_)) if !is_last => Ok(()),
-            Err(error) => Err(format!("the work ended with {error}")),
+            Err(error) => Err(format!("for_each_key failed: {error}")),
         }
     }
 
-    /// What is committed was done, and what an orderly end has committed is committed still.
+    /// Checks that every committed record was processed, and that the commits of a clean finish were not lost.
     fn check(&self, consumer: &Consumer) -> Result<(), String> {
-        let done = self.done.lock().expect("nobody panics under it");
+        let done = self.done.lock().expect("the lock is not poisoned");
         for partition in self.ends.keys() {
             let name = TopicPartition { topic: TopicName::new("t").expect("a name"), partition: *partition };
             let committed = consumer.committed(&name).unwrap_or_default();
             if let Some(hole) = (0..committed).find(|offset| !done.contains(&(*partition, *offset))) {
-                return Err(format!("{name} is committed up to {committed}, and {hole} was not done"));
+                return Err(format!("{name} is committed up to {committed}, but offset {hole} was not processed"));
             }
             let expected = self.committed.get(partition).copied().unwrap_or_default();
             if committed < expected {
-                return Err(format!("{name} is committed up to {committed}, and was up to {expected}"));
+                return Err(format!("the committed offset of {name} went back from {expected} to {committed}"));
             }
         }
         Ok(())

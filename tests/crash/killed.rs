@@ -1,5 +1,5 @@
-//! Row 4, with real processes and a real disk: a writer is killed with SIGKILL again and again at random moments, and
-//! what it had said is acked is there. The writer is this very program, run again with [`DIRECTORY`] set.
+//! Row 4, with real processes and a real disk: a writer is repeatedly killed with SIGKILL at random moments, and every
+//! record that it reported as acknowledged must survive. The writer is this test binary, run with [`DIRECTORY`] set.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -11,21 +11,21 @@ use headwater::{Acks, Broker, Record, Start};
 
 use crate::random::Random;
 
-/// Tells the writer where to write; set by the one who kills it.
+/// Environment variable through which the parent passes the data directory to the writer.
 const DIRECTORY: &str = "HEADWATER_CRASH_CHILD";
 const SEED: &str = "HEADWATER_CRASH_CHILD_SEED";
 const TOPIC: &str = "killed";
 
-/// If this is the process to be killed: writes until it is.
+/// Writes records until killed if this process is the child. Returns immediately in the parent.
 pub(crate) fn write_if_child() {
     let (Ok(directory), Some(seed)) = (std::env::var(DIRECTORY), crate::report::setting(SEED)) else { return };
     let outcome = write(Path::new(&directory), seed);
-    let error = outcome.expect_err("it writes until it is killed");
+    let error = outcome.expect_err("the writer returns only on an error");
     let _ = writeln!(std::io::stdout(), "error {error}");
     std::process::exit(3);
 }
 
-/// Appends with all three calls and says each ack before the next.
+/// Appends with `send`, `send_batch` and `send_nowait`, and prints each acknowledgement before the next call.
 fn write(directory: &Path, seed: u64) -> Result<std::convert::Infallible, Box<dyn std::error::Error>> {
     let mut random = Random::new(seed);
     let broker = Broker::open(directory)?;
@@ -51,10 +51,10 @@ fn write(directory: &Path, seed: u64) -> Result<std::convert::Infallible, Box<dy
         }
         stdout.flush()?;
     }
-    unreachable!("the numbers do not end")
+    unreachable!("the loop has no end")
 }
 
-/// The bytes of one record, which say which it is.
+/// Returns a record value that starts with `seed` and `number`, so that it identifies the record.
 fn value(seed: u64, number: u64, size: usize) -> Vec<u8> {
     let mut random = Random::new(seed ^ (number << 20));
     let mut bytes = seed.to_le_bytes().to_vec();
@@ -65,7 +65,7 @@ fn value(seed: u64, number: u64, size: usize) -> Vec<u8> {
     bytes
 }
 
-/// Kills a writer so many times and looks at what it left. Returns how many acks were held against it.
+/// Kills a writer `kills` times and verifies the log after each kill. Returns the number of acknowledged records.
 pub(crate) fn kill_again_and_again(kills: u64, test: &str) -> Result<u64, String> {
     let directory = tempfile::tempdir().map_err(|error| error.to_string())?;
     let data = directory.path().join("data");
@@ -79,7 +79,7 @@ pub(crate) fn kill_again_and_again(kills: u64, test: &str) -> Result<u64, String
     Ok(acked.len() as u64)
 }
 
-/// Starts a writer, lets it run for a while, kills it, and notes what it said.
+/// Starts a writer, kills it after a random number of acknowledgements, and adds them all to `acked`.
 fn run_and_kill(
     data: &Path,
     kill: u64,
@@ -96,38 +96,38 @@ fn run_and_kill(
         .stderr(Stdio::null())
         .spawn();
     let mut child = child.map_err(|error| error.to_string())?;
-    let mut lines = BufReader::new(child.stdout.take().expect("it is piped"));
+    let mut lines = BufReader::new(child.stdout.take().expect("stdout is piped"));
     let patience = random.below(400);
     let mut line = String::new();
     let mut seen = 0;
     loop {
         line.clear();
         let read = lines.read_line(&mut line).map_err(|error| error.to_string())?;
-        // A line without its end was cut by the kill: nobody has read it.
+        // A line without a newline was cut short by the kill, and does not count as an acknowledgement.
         if read == 0 || !line.ends_with('\n') {
             break;
         }
         if line.starts_with("error") {
-            return Err(format!("the writer gave up: {line}"));
+            return Err(format!("the writer failed: {line}"));
         }
         let mut words = line.split_whitespace();
         let (Some("ack"), Some(offset), Some(crc)) = (words.next(), words.next(), words.next()) else { continue };
-        let offset = offset.parse().map_err(|_| format!("the writer said {line:?}"))?;
+        let offset = offset.parse().map_err(|_| format!("cannot parse the writer's line {line:?}"))?;
         if let Some(before) = acked.insert(offset, crc.into()) {
-            return Err(format!("offset {offset} is acked again; it was acked with {before}"));
+            return Err(format!("offset {offset} was acked twice; the first checksum was {before}"));
         }
         seen += 1;
         if seen == patience + 1 {
-            // It may be anywhere by now; what it has said in the meantime is in the pipe.
+            // The writer has run ahead to an arbitrary point. Its later acknowledgements are still in the pipe.
             child.kill().map_err(|error| error.to_string())?;
         }
     }
     let _ = child.kill();
     child.wait().map_err(|error| error.to_string())?;
-    if seen <= patience { Err("the writer ended by itself".into()) } else { Ok(()) }
+    if seen <= patience { Err("the writer exited before it was killed".into()) } else { Ok(()) }
 }
 
-/// Opens what was left, and finds every acked record in it.
+/// Opens the data directory and checks that every acknowledged record is present.
 fn look(data: &Path, acked: &BTreeMap<u64, String>) -> Result<(), String> {
     let refused = |error: headwater::Error| error.to_string();
     let broker = Broker::open(data).map_err(refused)?;
@@ -142,12 +142,12 @@ fn look(data: &Path, acked: &BTreeMap<u64, String>) -> Result<(), String> {
             next += 1;
             let crc = format!("{:08x}", crc32fast::hash(record.value()));
             if acked.get(&record.offset()).is_some_and(|acked| *acked != crc) {
-                return Err(format!("offset {} has other bytes than were acked", record.offset()));
+                return Err(format!("the record at offset {} differs from the one acked", record.offset()));
             }
         }
     }
     match acked.last_key_value() {
-        Some((last, _)) if *last >= next => Err(format!("offset {last} was acked, the log ends at {next}")),
+        Some((last, _)) if *last >= next => Err(format!("offset {last} was acked, but the log ends at {next}")),
         _ => Ok(()),
     }
 }

@@ -1,9 +1,9 @@
-//! The oracle: what was sent, what was acked, and what must therefore be found. It knows offsets and bytes, and
-//! nothing of files, frames or syncs.
+//! The oracle: which records were sent and acknowledged, and must therefore survive. It knows only offsets and bytes,
+//! not files, frames or fsyncs.
 //!
-//! One thread writes, so that the order of a partition is known before the store says it: a record that is sent has
-//! the offset of its place in [`Partition::sent`]. What a crash may leave is then a beginning of that list: at least
-//! up to what was acked, and never half a batch.
+//! There is a single writer thread, so a record's offset is known in advance: it is the record's index in
+//! [`Partition::sent`]. After a crash, the log must be a prefix of that list. The prefix must include every
+//! acknowledged record and must not end inside a batch.
 
 use std::sync::Arc;
 
@@ -11,24 +11,24 @@ use headwater::PartitionId;
 
 use crate::random::Random;
 
-/// What stands between a write and the look at what it left.
+/// The kind of crash between a write and its verification.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Loss {
     /// The machine lost power.
     Power,
-    /// The process ended in whatever way; the machine ran on.
+    /// The process ended, cleanly or not, and the machine kept running.
     Process,
-    /// The process ended while it was putting right what a power cut had left.
+    /// The process ended while it was recovering from a power cut.
     Both,
 }
 
-/// A record as it was handed to a producer.
+/// A record as it was passed to a producer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Sent {
-    /// The session that wrote it, and its number in all sessions: no two records have the same.
+    /// A unique key: the number of the writing session, then a record number that is counted across all sessions.
     pub(crate) key: [u8; 12],
     pub(crate) value: Arc<[u8]>,
-    /// Records with the same number were sent as one batch.
+    /// The batch number. Records with the same number were sent as one batch.
     pub(crate) batch: u64,
 }
 
@@ -38,37 +38,38 @@ impl Sent {
     }
 }
 
-/// The session that wrote the record with this key.
+/// Returns the number of the session that wrote the record with this key.
 pub(crate) fn writer_of(key: &[u8]) -> u32 {
     key.first_chunk().map_or(u32::MAX, |writer| u32::from_be_bytes(*writer))
 }
 
-/// What a group has committed in one partition.
+/// The group's commits in one partition.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Commits {
-    /// What must outlive a power cut.
+    /// The committed offset that must survive a power cut.
     pub(crate) synced: Option<u64>,
-    /// What must outlive the process.
+    /// The committed offset that must survive a kill.
     pub(crate) appended: Option<u64>,
-    /// What was tried since `synced`: any of it may be found.
+    /// Commits attempted since `synced`. Recovery may find any of them.
     pub(crate) tried: Vec<u64>,
 }
 
-/// One partition.
+/// The expected contents of one partition.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Partition {
-    /// By offset; the last ones may be on their way.
+    /// Every record sent, indexed by offset. The last ones may still be in flight.
     pub(crate) sent: Vec<Sent>,
-    /// The end of what was acked at `Appended` or better.
+    /// End offset of the records acknowledged at `Appended` or stronger.
     pub(crate) appended: u64,
-    /// The end of what was acked at `Synced`, read with `Visibility::Durable`, or published as durable.
+    /// End offset of the records acknowledged at `Synced`, read with `Visibility::Durable`, or reported as durable.
     pub(crate) synced: u64,
-    /// A call failed so that its record may or may not be in the log: nothing may be acked any more.
+    /// True if the partition has failed. The failed call's record may or may not be in the log, and no later record may
+    /// be acknowledged.
     pub(crate) is_fenced: bool,
     pub(crate) commits: Commits,
 }
 
-/// One topic and one group.
+/// The expected state of one topic and one group.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Model {
     /// Whether the topic's creation was acked.
@@ -89,7 +90,7 @@ impl Model {
         &mut self.partitions[partition as usize]
     }
 
-    /// A new session: its records tell themselves from all others.
+    /// Starts a new session, whose record keys differ from those of all earlier sessions.
     pub(crate) fn begin_session(&mut self) {
         self.writer += 1;
         for partition in &mut self.partitions {
@@ -97,7 +98,7 @@ impl Model {
         }
     }
 
-    /// Records about to be sent as one batch, or each by itself; returns them and the first one's offset.
+    /// Adds records that are about to be sent, as one batch or separately. Returns the first offset and the records.
     pub(crate) fn send(&mut self, partition: PartitionId, sizes: &[usize], is_one_batch: bool) -> (u64, Vec<Sent>) {
         let mut sent = Vec::with_capacity(sizes.len());
         for size in sizes {
@@ -116,19 +117,19 @@ impl Model {
         (first, sent)
     }
 
-    /// A call said that these records, and all that it sent behind them, are not in the log.
+    /// Removes the records from offset `from` onwards, after a call reported that they are not in the log.
     pub(crate) fn take_back(&mut self, partition: PartitionId, from: u64) {
         self.at(partition).sent.truncate(from as usize);
     }
 
-    /// Of the records from `first` on these are in the log, or may be, and no others.
+    /// Replaces the records from offset `first` onwards with `kept`, the only ones that are or may be in the log.
     pub(crate) fn replace(&mut self, partition: PartitionId, first: u64, kept: Vec<Sent>) {
         let log = &mut self.at(partition).sent;
         log.truncate(first as usize);
         log.extend(kept);
     }
 
-    /// What was found is the log from now on, and safe as far as the store says so.
+    /// Adopts the recovered log as the new expected state, including the durable offsets that the broker reports.
     pub(crate) fn adopt(&mut self, ends: &[u64], durable: impl Iterator<Item = u64>) {
         self.exists = true;
         for ((partition, end), durable) in self.partitions.iter_mut().zip(ends).zip(durable) {
@@ -140,36 +141,39 @@ impl Model {
 }
 
 impl Partition {
-    /// The end of what must be found.
+    /// Returns the offset below which every record must survive `loss`.
     pub(crate) fn required(&self, loss: Loss) -> u64 {
         match loss {
             Loss::Power | Loss::Both => self.synced,
-            // What the cache said after a failed sync is not believed.
+            // After a failed fsync, the page cache cannot be trusted.
             Loss::Process if self.is_fenced => self.synced,
             Loss::Process => self.appended.max(self.synced),
         }
     }
 
-    /// Whether a record that was found is the one that was sent.
+    /// Checks that a record that was read equals the one sent at that offset.
     pub(crate) fn check_record(&self, offset: u64, key: Option<&[u8]>, value: &[u8]) -> Result<(), String> {
         let Some(sent) = usize::try_from(offset).ok().and_then(|offset| self.sent.get(offset)) else {
-            return Err(format!("offset {offset} was never sent; {} records were", self.sent.len()));
+            return Err(format!("offset {offset} was never sent; only {} records were", self.sent.len()));
         };
         if key != Some(&sent.key) {
             let found = key.map(writer_of);
-            return Err(format!("offset {offset} holds a record of writer {found:?}, not {}'s", sent.writer()));
+            return Err(format!(
+                "offset {offset} holds a record of writer {found:?} instead of writer {}",
+                sent.writer()
+            ));
         }
         if *value != *sent.value {
-            return Err(format!("offset {offset} has other bytes than were sent ({} of them)", sent.value.len()));
+            return Err(format!("the value at offset {offset} differs from the {} bytes sent", sent.value.len()));
         }
         Ok(())
     }
 
-    /// Whether the log may end at `end`.
+    /// Checks that a log ending at `end` has every required record and does not end inside a batch.
     pub(crate) fn check_end(&self, end: u64, loss: Loss) -> Result<(), String> {
         let required = self.required(loss);
         if end < required {
-            return Err(format!("the log ends at {end}, but everything below {required} was promised ({loss:?})"));
+            return Err(format!("the log ends at {end}, but all offsets below {required} must survive ({loss:?})"));
         }
         let (last, next) = (end.checked_sub(1).map(|last| &self.sent[last as usize]), self.sent.get(end as usize));
         if let (Some(last), Some(next)) = (last, next)
@@ -180,19 +184,19 @@ impl Partition {
         Ok(())
     }
 
-    /// Whether a group may be found there.
+    /// Checks that `found` is a valid committed offset after `loss`, for a log that ends at `end`.
     pub(crate) fn check_commit(&self, found: Option<u64>, end: u64, loss: Loss) -> Result<(), String> {
         let Commits { synced, appended, tried } = &self.commits;
         let is_all_there = loss == Loss::Process && !self.is_fenced;
         let must = if is_all_there { appended } else { synced };
         let newest = found == *must || found.is_some_and(|found| tried.contains(&found));
-        // What was tried before the newest that is safe is older, and must not come back.
+        // Attempts made before the newest surviving commit are stale and must not reappear.
         let is_back = is_all_there && found < *appended;
         if !newest || is_back {
-            return Err(format!("the group is found at {found:?}, not {must:?} or one of {tried:?} ({loss:?})"));
+            return Err(format!("the committed offset is {found:?}, not {must:?} or one of {tried:?} ({loss:?})"));
         }
         if found.is_some_and(|found| found > end) {
-            return Err(format!("the group is found at {found:?}, beyond the end of the log, {end}"));
+            return Err(format!("the committed offset {found:?} is beyond the log end {end}"));
         }
         Ok(())
     }
@@ -210,7 +214,7 @@ impl Commits {
     }
 }
 
-/// The bytes of a record: no two records have the same, from the first eight on.
+/// Returns a pseudo-random record value. Values of different records differ within the first eight bytes.
 fn value(number: u64, size: usize) -> Arc<[u8]> {
     let mut random = Random::new(number);
     let mut bytes = Vec::with_capacity(size + 8);

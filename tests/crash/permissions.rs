@@ -1,5 +1,7 @@
-//! Row 14: ACLs and quotas are changed, and the power is cut or the process killed at every operation of that. What was
-//! acked is there, each change whole or not at all; and who was locked out once stays out, also without any ACL left.
+//! Row 14: power loss or a kill at every operation while ACLs and quotas change.
+//!
+//! Acknowledged changes must survive, and each change must be atomic. Once an ACL has existed, a principal without
+//! permission must stay denied, even if all ACLs are removed again.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,11 +19,11 @@ pub(crate) struct Tally {
     pub(crate) changes: AtomicU64,
 }
 
-/// What is stored.
+/// The stored ACLs and quota.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 struct Stored {
     acls: BTreeSet<Acl>,
-    /// The one topic's, in bytes a second.
+    /// The default topic quota for producing, in bytes per second.
     quota: Option<u64>,
 }
 
@@ -29,7 +31,7 @@ struct Stored {
 struct World {
     acked: Stored,
     under_way: Option<Stored>,
-    /// An ACL was acked.
+    /// True once the creation of an ACL has been acknowledged.
     is_closed: bool,
     violation: Option<String>,
 }
@@ -42,12 +44,15 @@ impl World {
         let quota = broker.quotas().list().map_err(told)?.first().and_then(|(_, quota)| quota.produce_bytes);
         let found = Stored { acls, quota };
         if found != self.acked && self.under_way.as_ref() != Some(&found) {
-            return Err(format!("{found:?} is found, {:?} was acked, {:?} under way", self.acked, self.under_way));
+            return Err(format!(
+                "found {found:?}, but {:?} was acked and {:?} is in flight",
+                self.acked, self.under_way
+            ));
         }
         let stranger = broker.as_principal(Principal::user("stranger")).map_err(told)?;
         let is_out = stranger.topic("t").create().is_err_and(|error| error.kind() == "denied");
         if self.is_closed && !is_out {
-            return Err("there was an ACL, and a stranger may make topics again".into());
+            return Err("an ACL has existed, but a user without permission can create topics again".into());
         }
         Ok(())
     }
@@ -55,14 +60,14 @@ impl World {
 
 fn open(fs: &Simulated) -> Result<Broker, String> {
     let builder = Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0);
-    builder.open().map_err(|error| format!("it does not open: {error}"))
+    builder.open().map_err(|error| format!("cannot open the broker: {error}"))
 }
 
 fn acl(number: u64) -> Acl {
     Acl::allow(Principal::user("alice"), Operation::Read, Resource::topic(format!("topic-{number}")))
 }
 
-/// One machine, and a dozen changes on it.
+/// Makes twelve random changes on one disk, and checks a crash at every disk operation.
 pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     let mut random = Random::new(seed);
     let fs = Simulated::new(random.next());
@@ -95,7 +100,7 @@ pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
                 broker.quotas().set(QuotaEntity::Topic(None), Quota { produce_bytes: after.quota, ..Quota::default() })
             }
         };
-        changed.map_err(|error| format!("a change was refused: {error}"))?;
+        changed.map_err(|error| format!("a change failed: {error}"))?;
         tally.changes.fetch_add(1, Ordering::Relaxed);
         let mut world = held(&world);
         world.is_closed |= !after.acls.is_empty();

@@ -1,9 +1,9 @@
-//! Rows 1 and 4: the power is cut, or the process killed, at every operation of random lives of a data directory.
+//! Row 1: power loss or a kill at every disk operation of a random workload.
 //!
-//! A life is a few sessions of a program on one machine. Before every operation of the disk and behind every call the
-//! machine is forked into what a power cut or a kill would leave at that moment, and each fork is opened and looked
-//! at. Some are gone on with: written to, crashed again, looked at again. Every session but a cleanly closed one ends
-//! in a crash or kill of its own, at a random operation, also one of recovery.
+//! A run consists of a few application sessions on one simulated disk. Before every disk operation and after every
+//! call, the disk is forked into states that a power cut or a kill could leave. Each fork is opened and verified. Some
+//! forks are then written to, crashed and verified again. Every session ends with a crash or a kill of its own, which
+//! may come at a random operation, including one during recovery.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -16,16 +16,16 @@ use crate::model::{Loss, Model};
 use crate::random::Random;
 use crate::session::{Call, Session, Settings, World, held};
 
-/// States by kind.
+/// Numbers of crash states checked, by kind of crash.
 #[derive(Default)]
 pub(crate) struct Tally {
     pub(crate) power: AtomicU64,
     pub(crate) process: AtomicU64,
-    /// Reached through one crash or more before.
+    /// States reached through more than one crash.
     pub(crate) again: AtomicU64,
 }
 
-/// Who watches the machine and cuts its power.
+/// The hook that runs before each disk operation. It checks crash states and eventually cuts the power.
 struct Watch {
     world: Arc<World>,
     settings: Settings,
@@ -34,11 +34,11 @@ struct Watch {
     /// Operations left until the power is cut.
     until_cut: AtomicU64,
     is_cut: AtomicBool,
-    /// What the machine has just lost, until it is put right.
+    /// The kind of the previous crash, until recovery from it has finished.
     before: Mutex<Option<Loss>>,
 }
 
-/// One life. Says what was found wrong.
+/// Runs several sessions on one simulated disk, with a crash after each. Returns the first violation as an error.
 pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     let mut random = Random::new(seed);
     let settings = Settings::of(&mut random);
@@ -63,7 +63,7 @@ pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
         let lived = lived.and_then(|()| world.take_violation());
         lived.map_err(|problem| format!("session {session} of {settings:?}: {problem}"))?;
         if random.one_in(4) && !watch.is_cut.load(Ordering::Relaxed) {
-            // Also in the middle of recovery, where it had not come to its end.
+            // The kill may also come before recovery has finished.
             let is_open = held(&watch.before).is_none();
             loss = if is_open || loss == Loss::Process { Loss::Process } else { Loss::Both };
             fs = fs.kill();
@@ -75,16 +75,16 @@ pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     Ok(())
 }
 
-/// One session, to its end or to the power cut.
+/// Runs one session until it completes or the power is cut.
 fn live(fs: &Simulated, watch: &Arc<Watch>, loss: Loss, random: &mut Random) -> Result<(), String> {
     let Watch { world, settings, .. } = &**watch;
     let is_cut = || watch.is_cut.load(Ordering::Relaxed);
     let opened = match Session::open(fs, world, settings, loss) {
-        // A machine without power answers nothing; what was there is looked at in the next session.
+        // After a power cut every operation fails. The next session verifies the disk.
         Err(_) | Ok(Err(_)) if is_cut() => return Ok(()),
         opened => opened?,
     };
-    let mut session = opened.map_err(|error| format!("it does not open: {error}"))?;
+    let mut session = opened.map_err(|error| format!("cannot open the broker: {error}"))?;
     *held(&watch.before) = None;
     for number in 0..random.below(14) {
         let call = Call::any(settings, random);
@@ -94,9 +94,9 @@ fn live(fs: &Simulated, watch: &Arc<Watch>, loss: Loss, random: &mut Random) -> 
             return Ok(());
         }
         if let Err(error) = called.map_err(|problem| format!("call {number}: {problem}"))? {
-            return Err(format!("call {number}, {call:?}, was refused: {error}"));
+            return Err(format!("call {number}, {call:?}, failed: {error}"));
         }
-        watch.look(fs, || format!("behind {call:?}"));
+        watch.look(fs, || format!("after {call:?}"));
         world.take_violation()?;
     }
     match random.below(3) {
@@ -105,8 +105,8 @@ fn live(fs: &Simulated, watch: &Arc<Watch>, loss: Loss, random: &mut Random) -> 
             if is_cut() {
                 return Ok(());
             }
-            closed?.map_err(|error| format!("it does not close: {error}"))?;
-            watch.look(fs, || "behind the close".into());
+            closed?.map_err(|error| format!("cannot close the broker: {error}"))?;
+            watch.look(fs, || "after the close".into());
         }
         _ => session.abandon(),
     }
@@ -124,7 +124,7 @@ impl Watch {
         }
     }
 
-    /// Forks the machine and looks at what a crash at this moment would leave.
+    /// Forks the disk and verifies the states that a crash at this moment could leave.
     fn look(&self, fs: &Simulated, moment: impl Fn() -> String) {
         if self.is_cut.load(Ordering::Relaxed) || held(&self.world.violation).is_some() {
             return;
@@ -137,7 +137,7 @@ impl Watch {
                 _ => Loss::Process,
             };
             for _ in 0..3 {
-                // Without the rest or with all of it now and then, else by coin.
+                // Seeds 0 and 1 keep none or all of the unsynced writes. Other seeds keep a random subset.
                 let seed = if random.one_in(12) { random.below(2) } else { random.next() };
                 self.look_at(&fs.crash(seed), &model, Loss::Power, &mut random, 0)
                     .map_err(|problem| format!("a crash with seed {seed}: {problem}"))?;
@@ -153,7 +153,7 @@ impl Watch {
         }
     }
 
-    /// Looks at one fork, and goes on with some.
+    /// Verifies one fork. One time in eight, also writes to the fork, crashes it again and recurses.
     fn look_at(
         &self,
         fs: &Simulated,
@@ -175,18 +175,18 @@ impl Watch {
         }
         let world = World::new(model.clone());
         let session = Session::of(found, &world, &self.settings, loss)?;
-        let mut session = session.map_err(|error| format!("it cannot be gone on with: {error}"))?;
+        let mut session = session.map_err(|error| format!("cannot resume after recovery: {error}"))?;
         for _ in 0..random.below(4) {
             let call = Call::any(&self.settings, random);
             let called = session.call(call, random).map_err(|problem| format!("after recovery, {problem}"))?;
-            called.map_err(|error| format!("after recovery, {call:?} was refused: {error}"))?;
+            called.map_err(|error| format!("after recovery, {call:?} failed: {error}"))?;
         }
         world.note_published()?;
         for _ in 0..3 {
             let (fork, loss) =
                 if random.one_in(4) { (fs.kill(), Loss::Process) } else { (fs.crash(random.next()), Loss::Power) };
             let looked = self.look_at(&fork, &held(&world.model), loss, random, depth + 1);
-            looked.map_err(|problem| format!("and {loss:?} lost again: {problem}"))?;
+            looked.map_err(|problem| format!("after a further {loss:?} loss: {problem}"))?;
         }
         session.abandon();
         Ok(())

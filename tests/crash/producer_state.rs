@@ -1,8 +1,8 @@
-//! Row 10: a named producer sends numbered records, the power is cut or the process killed before any operation, and it
-//! sends everything again.
+//! Row 10: an idempotent producer sends numbered records, a power cut or a kill comes before any disk operation, and
+//! the producer resends everything.
 //!
-//! Whatever was lost: what the producer is told of itself is what the log holds, no less than what was acked, and when
-//! all was sent again each number is there once, in order.
+//! After every crash, the producer's last sequence number must match the log and cover every acknowledged record. After
+//! the resend, each number must be in the log exactly once, in order.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -18,22 +18,22 @@ const DIR: &str = "/data";
 const TOPIC: &str = "orders";
 const NAME: &str = "loader";
 
-/// What was tried.
+/// Counters for the test report.
 #[derive(Default)]
 pub(crate) struct Tally {
     pub(crate) power: AtomicU64,
     pub(crate) process: AtomicU64,
-    /// Records that were found to be there when they came again.
+    /// Resent records that the broker recognized as duplicates.
     pub(crate) duplicates: AtomicU64,
 }
 
-/// How many numbers, from 0 on, were sent, and what is promised of them. 0 is none.
+/// Counts of the sequence numbers, starting at 0, that were sent and that must survive a crash.
 #[derive(Clone, Copy, Default, Debug)]
 struct Promised {
     sent: u64,
-    /// What must outlive the process.
+    /// Number of records that must survive a kill.
     appended: u64,
-    /// What must outlive a power cut.
+    /// Number of records that must survive a power cut.
     synced: u64,
 }
 
@@ -44,11 +44,11 @@ struct Watch {
     tally: Arc<Tally>,
     /// Operations left until the session ends.
     left: AtomicU64,
-    /// Values of this many bytes and a few.
+    /// Approximate size of each value, in bytes.
     size: usize,
 }
 
-/// One life of a directory: some sessions, each ended by a cut or a kill.
+/// Runs three sessions on one simulated disk. Each ends with a power cut or a kill.
 pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     let mut random = Random::new(seed);
     let mut fs = Simulated::new(random.next());
@@ -68,7 +68,7 @@ pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
         let lived = live(&fs, &watch, &mut random);
         fs.on_operation(|_, _| {});
         let found = held(&watch.violation).take();
-        found.map_or(lived, Err).map_err(|problem| format!("session {session}, values of {size}: {problem}"))?;
+        found.map_or(lived, Err).map_err(|problem| format!("session {session}, values of {size} bytes: {problem}"))?;
         promised = *held(&watch.promised);
         if random.one_in(3) {
             fs = fs.kill();
@@ -80,14 +80,14 @@ pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     Ok(())
 }
 
-/// A program: it asks how far it had come, goes on behind, and is interrupted.
+/// Acts as an application: queries the last sequence number and sends from there until the session ends.
 fn live(fs: &Simulated, watch: &Watch, random: &mut Random) -> Result<(), String> {
     let broker = open(fs)?;
     let topic = topic(&broker)?;
-    // The hook looks at it, too.
+    // Copy the value, because the disk hook takes the same lock.
     let promised = *held(&watch.promised);
     let known = check(&topic, promised)?;
-    // What is told is as safe as the producer's acks.
+    // The reported sequence number is as durable as an acknowledgement to that producer.
     watch.promise(|promised| (promised.appended, promised.synced) = (known, known));
     let mut next = known;
     let mut plain = topic.producer_builder().acks(Acks::Appended).build().map_err(text)?;
@@ -102,7 +102,7 @@ fn live(fs: &Simulated, watch: &Watch, random: &mut Random) -> Result<(), String
             if random.one_in(4) {
                 plain.send(Record::new(&[0; 3000])).map_err(text)?;
             }
-            // From a little before, as a program does that is not sure.
+            // Overlap with earlier sends, like an application that is unsure of its progress.
             let (from, to) = (next.saturating_sub(random.below(3)), next + 1 + random.below(4));
             watch.promise(|promised| promised.sent = promised.sent.max(to));
             resend(&mut producer, from..to, watch.size, random.one_in(3))?;
@@ -123,7 +123,7 @@ impl Watch {
         change(&mut held(&self.promised));
     }
 
-    /// What a cut or a kill at this moment leaves is opened, looked at, and sent everything again.
+    /// Forks the disk with a power cut or a kill, verifies the fork, and resends everything to it.
     fn before_operation(&self, fs: &Simulated) {
         self.left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).ok();
         if held(&self.violation).is_some() {
@@ -140,7 +140,7 @@ impl Watch {
             fs.crash(random.next())
         };
         let again = self.go_on(&fork, promised, &mut random).and_then(|()| {
-            // All of it was acked as synced by now.
+            // Every record has now been acknowledged as synced.
             let all = Promised { sent: promised.sent, appended: promised.sent, synced: promised.sent };
             self.go_on(&fork.crash(random.next()), all, &mut random)
         });
@@ -153,17 +153,17 @@ impl Watch {
         let topic = topic(&open(fs)?)?;
         let known = check(&topic, promised)?;
         let mut producer = topic.producer_builder().build_idempotent(NAME).map_err(text)?;
-        // From the beginning now and then, else from where it is sure of.
+        // Resend from 0 one time in three, otherwise from shortly before the last stored number.
         let from = if random.one_in(3) { 0 } else { known.saturating_sub(random.below(8)) };
         let duplicates = resend(&mut producer, from..promised.sent, self.size, random.one_in(2))?;
         self.tally.duplicates.fetch_add(duplicates, Ordering::Relaxed);
         let all = Promised { sent: promised.sent, appended: promised.sent, synced: promised.sent };
-        check(&topic, all).map_err(|problem| format!("{from} to {} were sent again: {problem}", promised.sent))?;
+        check(&topic, all).map_err(|problem| format!("after resending {from} to {}: {problem}", promised.sent))?;
         Ok(())
     }
 }
 
-/// Sends numbers, one by one or together; returns how many were there.
+/// Sends the records for `numbers`, in one call or one by one. Returns how many were duplicates.
 fn resend(
     producer: &mut IdempotentProducer,
     numbers: std::ops::Range<u64>,
@@ -182,7 +182,8 @@ fn resend(
     Ok(duplicates)
 }
 
-/// What the log holds of the producer, and whether that is what it must be and what the producer is told; how many.
+/// Checks the producer's records in the log against `promised` and against `last_sequence`. Returns the next sequence
+/// number.
 fn check(topic: &Topic, promised: Promised) -> Result<u64, String> {
     let producer = topic.producer_builder().build_idempotent(NAME).map_err(text)?;
     let told = producer.last_sequence(0).map_err(text)?.map_or(0, |last| last + 1);
@@ -193,7 +194,7 @@ fn check(topic: &Topic, promised: Promised) -> Result<u64, String> {
         for record in &batch {
             let Some(header) = record.headers().find(|header| header.name == SEQUENCE_HEADER) else { continue };
             let number = header.value.and_then(|value| value.try_into().ok()).map(u64::from_be_bytes);
-            // The first ones may have been deleted.
+            // The first records may have been deleted.
             let first = if offsets.start == 0 { Some(0) } else { number };
             let expected = next.or(first);
             if number != expected || !record.value().starts_with(format!("{:08}", expected.unwrap_or(0)).as_bytes()) {
@@ -203,10 +204,10 @@ fn check(topic: &Topic, promised: Promised) -> Result<u64, String> {
         }
     }
     if !(promised.appended..=promised.sent).contains(&told) {
-        return Err(format!("{told} numbers are said to be there, not {} to {}", promised.appended, promised.sent));
+        return Err(format!("the next sequence number is {told}; expected {} to {}", promised.appended, promised.sent));
     }
     if next.unwrap_or(if offsets.start == 0 { 0 } else { told }) != told {
-        return Err(format!("the numbers up to {next:?} are there, and the producer is told of {told}"));
+        return Err(format!("the log has the numbers below {next:?}, but the next sequence number is {told}"));
     }
     Ok(told)
 }

@@ -1,9 +1,10 @@
-//! Row 9: the power is cut, or the process killed, at every operation of random lives of a work queue.
+//! Row 11: power loss or a kill at every disk operation of a random work queue workload.
 //!
-//! A life is a few sessions of one worker that sends jobs, takes them and gives every answer there is. Before every
-//! operation of the disk and behind every call the machine is forked into what a power cut or a kill would leave, and
-//! the queue is opened there and worked off. What was acked must not come; what was not must come, or be a dead letter;
-//! what was rejected must be one. Some lives have a journal that is about to be written anew.
+//! A run consists of a few sessions of one worker, which sends jobs, takes them, and acks, retries, rejects or drops
+//! them. Before every disk operation and after every call, the disk is forked into states that a power cut or a kill
+//! could leave. The queue is then opened on each fork and drained. An acked job must not be redelivered. An unacked job
+//! must be redelivered or dead-lettered, and a rejected job must be dead-lettered. In some runs the queue's changelog
+//! is about to be rewritten.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,8 +23,9 @@ use crate::session::held;
 const DELIVERIES_MAX: u32 = 3;
 const VISIBILITY: Duration = Duration::from_secs(30);
 const HOUR: Duration = Duration::from_secs(3600);
-/// Jobs done before those calls of a long life that are looked at, at least, and how many more. Each is noted twice. The
-/// journal has been written anew once by then, is about to be again, and has a segment to let go of.
+/// Minimum number of jobs that a long run completes before crash checks start; `LONG_MORE` is the random extra. Each
+/// job writes two changelog records. By then the changelog has been rewritten once, is about to be rewritten again, and
+/// has a segment to delete.
 const LONG: u64 = 6_158;
 const LONG_MORE: u64 = 25;
 
@@ -34,34 +36,34 @@ pub(crate) struct Tally {
     pub(crate) again: AtomicU64,
 }
 
-/// What is owed to a job.
+/// The expected outcome for a job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Standing {
-    /// A call is on its way, or ended in a crash: anything may have come of it.
+    /// A call is in flight or was interrupted by a crash, so any outcome is valid.
     Unknown,
-    /// It must come, or be a dead letter.
+    /// The job must be delivered or dead-lettered.
     Open,
-    /// It must not come.
+    /// The job must not be delivered again.
     Acked,
-    /// It must be a dead letter, and not come.
+    /// The job must be dead-lettered and must not be delivered again.
     Rejected,
-    /// It must be a dead letter.
+    /// The job has used all its deliveries and must be dead-lettered.
     Buried,
-    /// It is a dead letter that is being sent back: it must come, then or when that is done once more.
+    /// The job is being redriven. It must be delivered, at the latest after another redrive.
     Returning,
-    /// It was a dead letter and must come.
+    /// The job has been redriven and must be delivered.
     Back,
 }
 
 #[derive(Clone, Debug)]
 struct Job {
     standing: Standing,
-    /// It may be there in several copies: a crash has interrupted their sending back.
+    /// True if the job may exist in several copies, because a crash may have interrupted its redrive.
     is_loose: bool,
-    /// Deliveries made, at most; exactly, where nothing has taken notes back.
+    /// Upper bound on the number of deliveries. It is exact if `is_exact` is set, when no crash has lost any state.
     deliveries: u32,
     is_exact: bool,
-    /// Where it was told to rest until then.
+    /// Wall-clock time in milliseconds before which a retried job must not be delivered.
     not_before: i64,
 }
 
@@ -71,11 +73,11 @@ struct Model {
     jobs: Vec<Job>,
     wall: i64,
     acks: Acks,
-    /// A take is on its way: it may have noted one delivery more of any job.
+    /// True while a take is in flight. The take may have persisted one more delivery of any job.
     is_taking: bool,
 }
 
-/// What the session and whoever watches it share.
+/// State shared by the session and the disk hook.
 struct World {
     model: Mutex<Model>,
     violation: Mutex<Option<String>>,
@@ -85,7 +87,7 @@ struct World {
     is_cut: AtomicBool,
     is_open: AtomicBool,
     before: Loss,
-    /// One of so many moments is looked at.
+    /// Sampling interval: on average, one in this many crash points is checked.
     stride: u64,
 }
 
@@ -148,7 +150,7 @@ fn live(fs: &Simulated, world: &Arc<World>, random: &mut Random, is_long: bool) 
     let is_cut = || world.is_cut.load(Ordering::Relaxed);
     let mut session = match Session::open(fs, world) {
         Err(_) if is_cut() => return Ok(()),
-        opened => opened.map_err(|error| format!("it does not open: {error}"))?,
+        opened => opened.map_err(|error| format!("cannot open the queue: {error}"))?,
     };
     if is_long {
         session.work_for_long(random)?;
@@ -161,7 +163,7 @@ fn live(fs: &Simulated, world: &Arc<World>, random: &mut Random, is_long: bool) 
             return Ok(());
         }
         called.map_err(|problem| format!("call {number}: {problem}"))?;
-        world.look(fs, || format!("behind call {number}"));
+        world.look(fs, || format!("after call {number}"));
         if held(&world.violation).is_some() {
             return Ok(());
         }
@@ -172,7 +174,7 @@ fn live(fs: &Simulated, world: &Arc<World>, random: &mut Random, is_long: bool) 
         drop(queue);
         let closed = broker.close(HOUR);
         if !is_cut() {
-            closed.map_err(|error| format!("it does not close: {error}"))?;
+            closed.map_err(|error| format!("cannot close the broker: {error}"))?;
         }
     }
     Ok(())
@@ -202,7 +204,7 @@ impl Model {
         &mut self.jobs[job]
     }
 
-    /// What is true no more, or not for certain, when the machine or the process has ended.
+    /// Weakens the expectations to those that still hold after a crash of kind `loss`.
     fn lose(&mut self, loss: Loss) {
         let is_taking = std::mem::take(&mut self.is_taking);
         for job in &mut self.jobs {
@@ -236,9 +238,9 @@ impl Session {
         held(&self.world.model)
     }
 
-    /// Until the journal is about to be written anew, with some jobs open all over.
+    /// Processes jobs until the changelog is about to be rewritten. Leaves one job in 100 unacked.
     fn work_for_long(&mut self, random: &mut Random) -> Result<(), String> {
-        let text = |error: Error| format!("in a long life: {error}");
+        let text = |error: Error| format!("while preparing a long run: {error}");
         self.send((LONG + random.below(LONG_MORE)) as usize, Acks::Synced).map_err(text)?;
         while let Some(job) = self.queue.take(Duration::ZERO).map_err(text)? {
             let number = number_of(job.record().value());
@@ -256,7 +258,7 @@ impl Session {
         Ok(())
     }
 
-    /// What is only appended is not owed to anybody until it was handed out.
+    /// Sends `count` jobs. A job that is appended but not synced need not survive until it has been delivered.
     fn send(&self, count: usize, acks: Acks) -> Result<(), Error> {
         let first = self.model().jobs.len();
         let job = Job { standing: Standing::Unknown, is_loose: false, deliveries: 0, is_exact: true, not_before: 0 };
@@ -313,7 +315,7 @@ impl Session {
             model.at(number).check_delivery(number, job.deliveries(), wall)?;
             let known = model.at(number);
             (known.deliveries, known.is_exact, known.not_before) = (job.deliveries(), !known.is_loose, 0);
-            // What is handed out is on the disk, and was not acked before.
+            // A delivered job is on disk, and cannot have been acked earlier.
             if matches!(known.standing, Standing::Unknown | Standing::Back) && !known.is_loose {
                 known.standing = Standing::Open;
             }
@@ -323,7 +325,7 @@ impl Session {
         Ok(())
     }
 
-    /// Answers a job that is held, whether or not its time is up.
+    /// Settles a random held job with `answer`, whether or not its visibility timeout has expired.
     fn answer(
         &mut self,
         random: &mut Random,
@@ -340,7 +342,7 @@ impl Session {
         let answered = answer(self, job);
         let mut model = self.model();
         match answered {
-            // Of an unknown job one copy was answered.
+            // Only one copy was settled, so the job's state stays unknown.
             Ok(()) if before == Standing::Unknown => {}
             Ok(()) => model.at(number).standing = standing,
             Err(Error::DeliveryExpired { .. }) => model.at(number).standing = before,
@@ -384,7 +386,7 @@ impl Session {
                 }
                 Ok(())
             }
-            // Some are acked, and nobody has said which.
+            // Some of the jobs were acked, but the error does not say which.
             Err(Error::DeliveryExpired { .. }) => Ok(()),
             Err(error) => Err(format!("ack_all: {error}")),
         }
@@ -393,13 +395,13 @@ impl Session {
     fn redrive(&mut self) -> Result<(), String> {
         let text = |error: Error| format!("redrive: {error}");
         let dead = self.broker.topic("dead").open().map_err(text)?;
-        // While it is under way a letter may be back or not; none is lost.
+        // During the redrive, a dead letter may or may not be back in the queue, but none may be lost.
         let letters = letters(&dead)?;
         let before: Vec<Job> = self.model().jobs.clone();
         for number in letters.keys() {
             let mut model = self.model();
             let job = model.at(*number);
-            // One that was sent back before is a letter for good; so it is only known to be there in some form.
+            // A redriven job stays in the dead-letter topic, so such a job is only known to exist in some form.
             job.standing =
                 if is_new(&before[*number], &letters[number]) { Standing::Returning } else { Standing::Unknown };
             job.is_loose = true;
@@ -410,7 +412,7 @@ impl Session {
             self.model().jobs = before;
             return Ok(());
         }
-        // Only those of which there is one letter, and which nothing else is known of, have come back for certain.
+        // A job is certainly redriven only if it has exactly one dead letter and no other copy.
         for (number, copies) in letters {
             if is_new(&before[number], &copies) {
                 let mut model = self.model();
@@ -422,16 +424,16 @@ impl Session {
     }
 }
 
-/// Whether a dead letter was never sent back, and its job is nowhere else.
+/// Returns whether a dead letter has never been redriven and is the only copy of its job.
 fn is_new(job: &Job, letters: &u32) -> bool {
     !job.is_loose && *letters == 1 && matches!(job.standing, Standing::Rejected | Standing::Buried)
 }
 
 impl Job {
     fn check_delivery(&self, number: usize, deliveries: u32, wall: i64) -> Result<(), String> {
-        let told = |what: &str| Err(format!("job {number} is delivered for time {deliveries}, and {what}: {self:?}"));
+        let told = |what: &str| Err(format!("job {number} has delivery count {deliveries}, but {what}: {self:?}"));
         if deliveries == 0 || deliveries > DELIVERIES_MAX {
-            return told("that is no number for it");
+            return told("that count is out of range");
         }
         if self.is_loose {
             return Ok(());
@@ -442,10 +444,10 @@ impl Job {
             _ => {}
         }
         if deliveries > self.deliveries + 1 || (self.is_exact && deliveries != self.deliveries + 1) {
-            return told("that is the wrong number");
+            return told("the model expects another count");
         }
         if self.not_before > wall {
-            return told("it is to rest");
+            return told("its retry delay has not passed");
         }
         Ok(())
     }
@@ -462,7 +464,7 @@ impl World {
         }
     }
 
-    /// Forks the machine and looks at what a crash at this moment would leave.
+    /// Forks the disk and verifies the states that a crash at this moment could leave.
     fn look(&self, fs: &Simulated, moment: impl Fn() -> String) {
         if self.is_cut.load(Ordering::Relaxed) || held(&self.violation).is_some() {
             return;
@@ -477,7 +479,7 @@ impl World {
             let mut model = held(&self.model).clone();
             model.lose(loss);
             if let Err(problem) = self.check(&fork, &model, &mut random) {
-                *held(&self.violation) = Some(format!("{}: {loss:?} lost, and {problem}", moment()));
+                *held(&self.violation) = Some(format!("{}: after {loss:?} loss: {problem}", moment()));
                 return;
             }
             let count = if loss == Loss::Power { &self.tally.power } else { &self.tally.process };
@@ -489,9 +491,9 @@ impl World {
         let mut model = model.clone();
         let mut fork = fork.clone();
         if random.one_in(6) {
-            // Opened, some taken, and crashed again.
+            // Open the queue, take a few jobs and crash again.
             let clock = Clock::manual(Timestamp(model.wall));
-            let text = |error: Error| format!("the first time, {error}");
+            let text = |error: Error| format!("after the first crash: {error}");
             let (_broker, _orders, queue) = open(&fork, &clock, model.acks).map_err(text)?;
             let taken = queue.take_batch(1 + random.index(3), Duration::ZERO).map_err(text)?;
             for job in &taken {
@@ -510,9 +512,9 @@ impl World {
     }
 }
 
-/// Opens the queue, takes everything that ever comes, and compares.
+/// Opens the queue, takes every job that becomes available, and compares the result with the model.
 fn work_off(fork: &Simulated, model: &Model) -> Result<(), String> {
-    let text = |error: Error| format!("it does not work: {error}");
+    let text = |error: Error| format!("cannot drain the queue: {error}");
     let clock = Clock::manual(Timestamp(model.wall));
     let (broker, _orders, queue) = open(fork, &clock, Acks::Appended).map_err(text)?;
     let mut came: BTreeMap<usize, u32> = BTreeMap::new();
@@ -530,7 +532,7 @@ fn work_off(fork: &Simulated, model: &Model) -> Result<(), String> {
             let number = number_of(job.record().value());
             let known = model.jobs.get(number).ok_or_else(|| format!("job {number} was never sent"))?;
             if round >= 3 {
-                // Sent back just now, whatever it was.
+                // This job comes from the redrive above, so its earlier state does not apply.
                 back.insert(number);
                 continue;
             }
@@ -546,25 +548,26 @@ fn work_off(fork: &Simulated, model: &Model) -> Result<(), String> {
     for (number, job) in model.jobs.iter().enumerate() {
         let (comes, is_letter) = (came.contains_key(&number), letters.contains_key(&number));
         let is_well = match job.standing {
-            Standing::Unknown | Standing::Acked => true, // that it does not come was looked at when it came
+            // `check_delivery` has already rejected redeliveries of acked jobs
+            Standing::Unknown | Standing::Acked => true,
             Standing::Open => comes || is_letter,
             Standing::Rejected | Standing::Buried => is_letter,
             Standing::Returning => comes || back.contains(&number),
             Standing::Back => comes || letters.get(&number).is_some_and(|copies| *copies > 1),
         };
         if !is_well {
-            return Err(format!("job {number} comes: {comes}, is a dead letter: {is_letter}; {job:?}"));
+            return Err(format!("job {number} delivered: {comes}, dead-lettered: {is_letter}; expected {job:?}"));
         }
         if came.get(&number).is_some_and(|times| *times > 1) && !job.is_loose {
-            return Err(format!("job {number} comes more than once: {job:?}"));
+            return Err(format!("job {number} was delivered more than once: {job:?}"));
         }
     }
     Ok(())
 }
 
-/// Dead letters by job.
+/// Returns the number of dead letters for each job.
 fn letters(dead: &Topic) -> Result<BTreeMap<usize, u32>, String> {
-    let text = |error: Error| format!("dead letters: {error}");
+    let text = |error: Error| format!("cannot read the dead letters: {error}");
     let mut letters = BTreeMap::new();
     let mut consumer = dead.consumer(Start::Earliest).build().map_err(text)?;
     while let Some(batch) = consumer.poll(Duration::ZERO).map_err(text)? {

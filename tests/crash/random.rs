@@ -1,4 +1,4 @@
-//! A seeded generator (splitmix64): the same seed gives the same run, on every machine.
+//! A seeded random number generator (splitmix64). A seed gives the same sequence on every machine.
 
 /// The generator's state.
 #[derive(Clone, Debug)]
@@ -16,23 +16,23 @@ impl Random {
         x ^ (x >> 31)
     }
 
-    /// A number from 0 to `end` (exclusive). The modulo's bias is of no matter for ranges this small.
+    /// Returns a number in `0..end`. The modulo bias is negligible for the small ranges used here.
     pub(crate) fn below(&mut self, end: u64) -> u64 {
-        assert!(end > 0, "nothing is below 0");
+        assert!(end > 0, "the range must not be empty");
         self.next() % end
     }
 
-    /// A number from 0 to `end` (exclusive), as an index.
+    /// Returns an index in `0..end`.
     pub(crate) fn index(&mut self, end: usize) -> usize {
         self.below(end as u64) as usize
     }
 
-    /// True once in `n` times.
+    /// Returns true with probability 1/`n`.
     pub(crate) fn one_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }
 
-    /// One of several.
+    /// Returns a random element of `from`.
     pub(crate) fn pick<T: Copy>(&mut self, from: &[T]) -> T {
         from[self.index(from.len())]
     }

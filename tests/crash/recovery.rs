@@ -1,8 +1,8 @@
 //! Row 15: unsynced writes are lost, with or without a reboot, and recovery runs with or without disk space.
 //!
-//! Synced records must be readable, the partition must take new records, and no old record may come back. Where only
-//! one sector is lost, the test also knows which batches are still valid: each must be in the log or in a file that the
-//! report and an alert name.
+//! Synced records must be readable, the partition must accept new records, and no old record may reappear. If only one
+//! sector is lost, the test also knows which batches are still valid. Each of them must be in the log, or in a
+//! quarantine file that both the recovery report and an alert name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ use crate::random::Random;
 use crate::report::Row;
 use crate::session::{Call, Session, Settings, Sizes, World, held};
 
-/// One workload that ends with unsynced records, and one way to lose some of them.
+/// Runs a workload that ends with unsynced records, loses some of them, and checks recovery.
 pub(crate) fn case(seed: u64, row: &Row) -> Result<(), String> {
     let mut random = Random::new(seed);
     let sizes = random.pick(&[Sizes::Same(500), Sizes::Same(2500), Sizes::Below(3000)]);
@@ -84,11 +84,11 @@ fn keep_boot_id(fs: &Simulated) {
                 slot[92..96].copy_from_slice(&crc.to_le_bytes());
             }
         };
-        fs.corrupt(path, patch).expect("it was listed");
+        fs.corrupt(path, patch).expect("the listed file exists");
     }
 }
 
-/// Checks that every batch that was cut, and that the lost sector did not touch, was saved. Returns the record count.
+/// Checks that every truncated batch that the lost sector did not touch was quarantined. Returns the record count.
 fn check_saved(
     before: &Simulated,
     after: &Simulated,
@@ -96,7 +96,7 @@ fn check_saved(
     model: &Model,
     (lost_path, lost_at): &(PathBuf, u64),
 ) -> Result<u64, String> {
-    /// More than the headers of a frame, a batch and a record.
+    /// Upper bound on the combined size of the frame, batch and record headers.
     const OVERHEAD: u64 = 100;
     let cut = &model.partitions[0].sent[found.ends[0] as usize..];
     let places = keys(before, std::slice::from_ref(lost_path));
@@ -117,7 +117,7 @@ fn check_saved(
         Ok(Some(Alert::LogTruncated { quarantined, .. })) if quarantined == report.quarantined => {
             Ok(valid.len() as u64)
         }
-        heard => Err(format!("valid records were cut, and the alert is {heard:?}")),
+        heard => Err(format!("valid records were truncated, but the alert is {heard:?}")),
     }
 }
 

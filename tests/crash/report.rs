@@ -1,4 +1,4 @@
-//! Counting what was tried, two threads over seeds, and the table at the end.
+//! The test harness: runs seeds on two threads, counts the cases and prints the fault table.
 
 use std::any::Any;
 use std::io::Write;
@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-/// Rows are run one after the other, each on all processors: what is printed as a rate is one.
+/// Lock that makes rows run one at a time, so that the time printed for a row is not distorted by the others.
 static TURN: Mutex<()> = Mutex::new(());
 static TABLE: Mutex<Vec<Line>> = Mutex::new(Vec::new());
-/// Something was found: whoever has not begun need not.
+/// Set at the first violation, so that the remaining cases are skipped.
 static HAS_FAILED: AtomicBool = AtomicBool::new(false);
 
 struct Line {
@@ -19,7 +19,7 @@ struct Line {
     states: u64,
 }
 
-/// One row of the table of faults, while it is tried.
+/// A running row of the fault table.
 pub(crate) struct Row {
     number: u32,
     fault: &'static str,
@@ -32,7 +32,7 @@ pub(crate) struct Row {
 }
 
 impl Row {
-    /// Waits for its turn.
+    /// Starts a row. Blocks until no other row is running.
     pub(crate) fn begin(number: u32, fault: &'static str, unit: &'static str) -> Self {
         let turn = held(&TURN);
         Self {
@@ -55,7 +55,7 @@ impl Row {
         self.cases.load(Ordering::Relaxed)
     }
 
-    /// Adds to a number that is printed beside the cases.
+    /// Adds `n` to the counter named `what`, which is printed next to the number of cases.
     pub(crate) fn detail(&self, what: &str, n: u64) {
         let mut details = held(&self.details);
         match details.iter_mut().find(|(name, _)| name == what) {
@@ -64,13 +64,13 @@ impl Row {
         }
     }
 
-    /// Whether there is no need to go on.
+    /// Returns whether any row has found a violation, in which case the caller should stop.
     pub(crate) fn is_over(&self) -> bool {
         HAS_FAILED.load(Ordering::Relaxed)
     }
 
-    /// Runs `case` on 0, 1, 2 … on two threads, while `goes_on` says so and nothing was found. A panic counts as a
-    /// violation too; `name` says how to run the same case again.
+    /// Runs `case` for 0, 1, 2, … on two threads, until `goes_on` returns false or a violation is found. A panic also
+    /// counts as a violation. `name` returns the label with which a failed case can be reproduced.
     pub(crate) fn run(
         &self,
         goes_on: impl Fn(u64) -> bool + Sync,
@@ -98,10 +98,10 @@ impl Row {
         });
     }
 
-    /// Prints the row, and the table if it is the last.
+    /// Prints the row, and the whole table if all `rows` rows have passed.
     ///
     /// # Panics
-    /// If something was found.
+    /// If the row found a violation.
     #[track_caller]
     pub(crate) fn end(self, rows: usize) {
         let violation = held(&self.violation).take();
@@ -137,20 +137,20 @@ impl Row {
 
 fn message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
-    text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "of no words".into())
+    text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "(no message)".into())
 }
 
-/// Past the capture of the test harness: what was tried is of interest also where all is well.
+/// Prints directly to stdout, bypassing the test harness's capture, so that passing rows are shown too.
 fn say(text: &str) {
     let _ = writeln!(std::io::stdout(), "{text}");
 }
 
-/// A lock that a panic elsewhere does not take away: the panic is told by whoever had it.
+/// Locks a mutex and ignores poisoning. The thread that panicked reports its own panic.
 pub(crate) fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A number from the environment.
+/// Reads a number from the environment variable `name`. Panics if the value is not a number.
 pub(crate) fn setting(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))

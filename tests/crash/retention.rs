@@ -1,8 +1,8 @@
-//! The life of a topic: retention, records deleted before an offset, settings altered, partitions added, the topic
-//! deleted and made anew, with the power cut or the process killed at every operation of the disk.
+//! Row 9: power loss or a kill at every disk operation while a topic changes. The changes are retention, deleting
+//! records before an offset, altering settings, adding partitions, and deleting and recreating the topic.
 //!
-//! What must hold whenever that happens: the topic is whole or gone; its settings are the old ones or the new; each log
-//! begins where it began or where it was about to, has every synced record from there on, and can be written on.
+//! After every crash, the topic is either complete or absent, and has either its old or its new settings. Each log
+//! starts at its old or its requested start offset, has every synced record from there on, and accepts appends.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,7 +19,7 @@ use crate::session::held;
 const TOPIC: &str = "t";
 const SEGMENT: u64 = 64 << 10;
 
-/// What was tried.
+/// Counters for the test report.
 #[derive(Default)]
 pub(crate) struct Tally {
     pub(crate) power: AtomicU64,
@@ -29,19 +29,19 @@ pub(crate) struct Tally {
     pub(crate) altered: AtomicU64,
 }
 
-/// What the program was told.
+/// The expected state, built from the results of completed calls.
 #[derive(Clone, Debug, Default)]
 struct Model {
     topic: Option<TopicModel>,
-    /// What it is about to do.
+    /// The call in flight.
     pending: Pending,
-    /// Tells what is sent in one session from what is sent in another.
+    /// The session number. It distinguishes the records of different sessions.
     session: u64,
 }
 
 #[derive(Clone, Debug)]
 struct TopicModel {
-    /// Not known while it is being made.
+    /// The topic ID, or `None` while the topic is being created.
     id: Option<TopicId>,
     config: TopicConfig,
     partitions: Vec<Log>,
@@ -50,14 +50,14 @@ struct TopicModel {
 #[derive(Clone, Debug, Default)]
 struct Log {
     start: u64,
-    /// All that was sent, by offset, also before the start: the session that did.
+    /// For every offset, including those before `start`, the number of the session that sent the record.
     sent: Vec<u64>,
-    /// Up to here it was acked.
+    /// End offset of the acknowledged records.
     synced: u64,
 }
 
 #[derive(Clone, Debug, Default)]
-#[allow(clippy::large_enum_variant, reason = "there is one at a time")]
+#[allow(clippy::large_enum_variant, reason = "only one value exists at a time")]
 enum Pending {
     #[default]
     Nothing,
@@ -80,7 +80,7 @@ struct Watch {
     violation: Mutex<Option<String>>,
 }
 
-/// One life. Says what was found wrong.
+/// Runs several sessions on one simulated disk, with a crash after each. Returns the first violation as an error.
 pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     let mut random = Random::new(seed);
     let mut fs = Simulated::new(random.next());
@@ -111,7 +111,7 @@ pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     look(&fs, &model).map(drop)
 }
 
-/// One session, to its end or to the power cut.
+/// Runs one session until it completes or the power is cut.
 fn live(fs: &Simulated, watch: &Arc<Watch>, random: &mut Random) -> Result<(), String> {
     let is_cut = || watch.is_cut.load(Ordering::Relaxed);
     let model = held(&watch.model).clone();
@@ -128,14 +128,14 @@ fn live(fs: &Simulated, watch: &Arc<Watch>, random: &mut Random) -> Result<(), S
         if is_cut() {
             return Ok(());
         }
-        let called = called.map_err(|error| format!("call {number} was refused: {error}"));
+        let called = called.map_err(|error| format!("call {number} failed: {error}"));
         held(&watch.violation).clone().map_or(called, Err)?;
         held(&watch.model).pending = Pending::Nothing;
-        watch.look(fs, || format!("behind call {number}"));
+        watch.look(fs, || format!("after call {number}"));
     }
     if random.one_in(3) {
         let closed = broker.close(Duration::from_secs(60));
-        return if is_cut() { Ok(()) } else { closed.map_err(|error| format!("it does not close: {error}")) };
+        return if is_cut() { Ok(()) } else { closed.map_err(|error| format!("cannot close the broker: {error}")) };
     }
     Ok(())
 }
@@ -165,7 +165,7 @@ fn call(broker: &Broker, watch: &Watch, random: &mut Random) -> Result<(), Error
             expect(Pending::Start { partition, to });
             assert_eq!(topic.delete_records_before(partition as u32, to)?, to);
             let mut model = held(&watch.model);
-            model.topic.as_mut().expect("it is there").partitions[partition].start = to;
+            model.topic.as_mut().expect("the model has the topic").partitions[partition].start = to;
             watch.tally.starts_moved.fetch_add(1, Ordering::Relaxed);
             Ok(())
         }
@@ -179,7 +179,7 @@ fn call(broker: &Broker, watch: &Watch, random: &mut Random) -> Result<(), Error
             expect(Pending::Alter(config.clone()));
             topic.alter(|altered| *altered = config.clone())?;
             let mut model = held(&watch.model);
-            let topic = model.topic.as_mut().expect("it is there");
+            let topic = model.topic.as_mut().expect("the model has the topic");
             topic.partitions.resize(config.partitions as usize, Log::default());
             topic.config = config;
             watch.tally.altered.fetch_add(1, Ordering::Relaxed);
@@ -187,7 +187,7 @@ fn call(broker: &Broker, watch: &Watch, random: &mut Random) -> Result<(), Error
         }
         _ => {
             expect(Pending::Delete);
-            // Whether or not somebody has it open.
+            // Deletion must work with or without an open handle.
             let topic = random.one_in(2).then_some(topic);
             broker.delete_topic(TOPIC)?;
             held(&watch.model).topic = None;
@@ -214,11 +214,11 @@ fn create(broker: &Broker, watch: &Watch, random: &mut Random) -> Result<(), Err
         (model.topic, model.pending) = (Some(topic), Pending::Create);
     }
     let made = broker.topic(TOPIC).config(config).create()?;
-    held(&watch.model).topic.as_mut().expect("it is being made").id = Some(made.id());
+    held(&watch.model).topic.as_mut().expect("the model has the topic").id = Some(made.id());
     Ok(())
 }
 
-/// Sends a few records, each waited for.
+/// Sends up to four records and waits for the acknowledgement of each.
 fn send(topic: &Topic, watch: &Watch, random: &mut Random) -> Result<(), Error> {
     let mut producer = topic.producer()?;
     for _ in 0..1 + random.below(4) {
@@ -231,25 +231,26 @@ fn send(topic: &Topic, watch: &Watch, random: &mut Random) -> Result<(), Error> 
 fn send_one(producer: &mut Producer, partition: u32, model: &Mutex<Model>) -> Result<(), Error> {
     let log = |model: &mut Model, change: &dyn Fn(&mut Log, u64)| {
         let session = model.session;
-        change(&mut model.topic.as_mut().expect("it is there").partitions[partition as usize], session);
+        change(&mut model.topic.as_mut().expect("the model has the topic").partitions[partition as usize], session);
     };
     let mut value = Vec::new();
     {
         let mut model = held(model);
         let session = model.session;
-        let sent = model.topic.as_ref().expect("it is there").partitions[partition as usize].sent.len() as u64;
+        let sent =
+            model.topic.as_ref().expect("the model has the topic").partitions[partition as usize].sent.len() as u64;
         value.extend(value_of(session, sent));
         log(&mut model, &|log, session| log.sent.push(session));
     }
     let sent = producer.send(Record::new(&value).partition(partition))?;
     log(&mut held(model), &|log, _| {
-        assert_eq!(sent.offset + 1, log.sent.len() as u64, "another offset than the next");
+        assert_eq!(sent.offset + 1, log.sent.len() as u64, "the record did not get the next offset");
         log.synced = sent.offset + 1;
     });
     Ok(())
 }
 
-/// What is sent in a session at an offset. Four or so fill a segment.
+/// Returns the value that `session` sends at `offset`. It has 6 to 15 KB, so that a few values fill a segment.
 fn value_of(session: u64, offset: u64) -> Vec<u8> {
     let len = 6_000 + (offset * 7_919 + session * 104_729) % 9_000;
     let mut value = format!("{session}:{offset}:").into_bytes();
@@ -290,7 +291,7 @@ impl Watch {
     }
 }
 
-/// Opens what is left, holds it against the model, and writes on.
+/// Checks a crashed disk against the model, then checks that every partition accepts an append.
 fn look(fs: &Simulated, model: &Model) -> Result<(), String> {
     let (broker, found) = look_without_appending(fs, model)?;
     let Some(topic) = &found.topic else { return Ok(()) };
@@ -298,24 +299,28 @@ fn look(fs: &Simulated, model: &Model) -> Result<(), String> {
     let mut producer = opened.producer().map_err(|error| error.to_string())?;
     for (partition, log) in topic.partitions.iter().enumerate() {
         let sent = producer.send(Record::new("on").partition(partition as u32));
-        let sent = sent.map_err(|error| format!("partition {partition} takes nothing: {error}"))?;
+        let sent = sent.map_err(|error| format!("cannot append to partition {partition}: {error}"))?;
         if sent.offset != log.sent.len() as u64 {
-            return Err(format!("partition {partition} ended at {}, and goes on at {}", log.sent.len(), sent.offset));
+            return Err(format!(
+                "partition {partition} ended at {}, but the next record got offset {}",
+                log.sent.len(),
+                sent.offset
+            ));
         }
     }
     Ok(())
 }
 
-/// What is left, and the model of it.
+/// Checks a crashed disk against the model. Returns the open broker and a model of the recovered state.
 fn look_without_appending(fs: &Simulated, model: &Model) -> Result<(Broker, Model), String> {
-    let broker = image::open(fs).map_err(|error| format!("the broker does not open: {error}"))?;
+    let broker = image::open(fs).map_err(|error| format!("cannot open the broker: {error}"))?;
     let opened = match broker.topic(TOPIC).open() {
         Err(Error::UnknownTopic { .. }) => None,
-        opened => Some(opened.map_err(|error| format!("the topic does not open: {error}"))?),
+        opened => Some(opened.map_err(|error| format!("cannot open the topic: {error}"))?),
     };
     let Some(known) = &model.topic else {
         return match opened {
-            Some(_) => Err("a topic that was deleted is there".into()),
+            Some(_) => Err("a deleted topic has reappeared".into()),
             None => Ok((broker, Model { session: model.session, ..Model::default() })),
         };
     };
@@ -325,17 +330,17 @@ fn look_without_appending(fs: &Simulated, model: &Model) -> Result<(Broker, Mode
         }
         let is_left = |id: TopicId| fs.files().iter().any(|path| path.to_string_lossy().contains(&id.to_string()));
         if known.id.is_some_and(is_left) {
-            return Err("files of a topic that was deleted are left".into());
+            return Err("files of the deleted topic remain".into());
         }
         return Ok((broker, Model { session: model.session, ..Model::default() }));
     };
     if known.id.is_some_and(|id| id != opened.id()) {
-        return Err("it is another topic".into());
+        return Err("the topic ID has changed".into());
     }
     let config = opened.config();
     let is_new = matches!(&model.pending, Pending::Alter(new) if *new == *config);
     if *config != known.config && !is_new {
-        return Err(format!("its settings are {config:?}"));
+        return Err(format!("unexpected topic settings {config:?}"));
     }
     let mut partitions = known.partitions.clone();
     partitions.resize(config.partitions as usize, Log::default());
@@ -355,10 +360,14 @@ fn look_at_log(topic: &Topic, partition: usize, log: &Log, pending: &Pending) ->
         _ => start == log.start,
     };
     if !may_begin {
-        return Err(format!("it begins at {start}, not at {}", log.start));
+        return Err(format!("the log starts at {start} instead of {}", log.start));
     }
     if end < log.synced || end > log.sent.len() as u64 {
-        return Err(format!("it ends at {end}, with {} acked and {} sent", log.synced, log.sent.len()));
+        return Err(format!(
+            "the log ends at {end}, but {} records were acked and {} sent",
+            log.synced,
+            log.sent.len()
+        ));
     }
     let mut consumer = topic.consumer(Start::Earliest).build().map_err(|error| error.to_string())?;
     let mut next = start;
@@ -366,13 +375,13 @@ fn look_at_log(topic: &Topic, partition: usize, log: &Log, pending: &Pending) ->
         for record in batch.iter().filter(|record| record.partition() as usize == partition) {
             let offset = record.offset();
             if offset != next || record.value() != value_of(log.sent[offset as usize], offset) {
-                return Err(format!("offset {offset} is read where {next} comes, or has other bytes"));
+                return Err(format!("read offset {offset}, expected {next}; the offset or the value is wrong"));
             }
             next += 1;
         }
     }
     if next != end {
-        return Err(format!("reading ended at {next}, the log says {end}"));
+        return Err(format!("reading ended at {next}, but the log end offset is {end}"));
     }
     Ok(Log { start, sent: log.sent[..end as usize].to_vec(), synced: end })
 }

@@ -1,4 +1,4 @@
-//! A program that uses the store: opens it, sends, reads, commits, and tells the model what it was told.
+//! A simulated application: opens the broker, sends, reads and commits, and records every result in the model.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +13,7 @@ use crate::model::{Loss, Model, Sent};
 use crate::random::Random;
 pub(crate) use crate::report::held;
 
-/// What is decided by a seed for a whole life of a data directory.
+/// Random settings that stay fixed for all sessions of one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) partitions: u32,
@@ -25,14 +25,14 @@ pub(crate) struct Settings {
     pub(crate) writes_back: bool,
 }
 
-/// How large values are. Segments are 64 KiB, the largest batch 16,320 bytes.
+/// The distribution of value sizes. Segments are 64 KiB, and the largest batch is 16,320 bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Sizes {
-    /// All the same: a record of a later session then fits exactly over one of an earlier.
+    /// One fixed size, so that a record of a later session exactly overwrites one of an earlier session.
     Same(usize),
-    /// Up to so many bytes.
+    /// Random sizes below this number of bytes.
     Below(usize),
-    /// Of all kinds, from nothing to as large as a batch may be.
+    /// All sizes, from empty to the batch limit.
     Mixed,
 }
 
@@ -55,7 +55,7 @@ impl Settings {
         }
     }
 
-    /// A machine with nothing on its disk.
+    /// Creates an empty simulated disk with these settings.
     pub(crate) fn machine(&self, seed: u64) -> Simulated {
         let mut fs = Simulated::new(seed);
         if !self.has_unified_cache {
@@ -78,18 +78,19 @@ impl Sizes {
                 0 => 0,
                 1..4 => random.index(100),
                 4 | 5 => random.index(2000),
-                6 => 3900 + random.index(400), // where storing ends and writing begins
+                // near the size at which appends switch from the memory map to write calls
+                6 => 3900 + random.index(400),
                 _ => random.below(LARGEST) as usize,
             },
         }
     }
 }
 
-/// One call on the store.
+/// A call that the application makes on the broker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Call {
     Send(Acks),
-    /// Several, then a wait for all of them.
+    /// Sends several records without waiting, then waits for all of them.
     SendNowait(Acks),
     SendBatch(Acks),
     Read(Visibility),
@@ -109,16 +110,16 @@ impl Call {
     }
 }
 
-/// What the program and whoever watches it share.
+/// State shared by the session and the disk hook.
 pub(crate) struct World {
     pub(crate) model: Mutex<Model>,
-    /// Open in the session that is running. Its numbers are looked at before every operation.
+    /// The topic of the running session. Its metrics are checked before every disk operation.
     topic: Mutex<Option<Topic>>,
-    /// The ends that were published last: of the log and of what is durable.
+    /// The log end offset and the flushed offset that each partition last reported.
     published: Mutex<Vec<(u64, u64)>>,
-    /// A sync may fail without anybody being told at once: readers then see no more than what is durable.
+    /// True if faults are injected. An fsync may then fail unnoticed, after which readers see only durable records.
     pub(crate) has_faults: AtomicBool,
-    /// The first that was found by whoever watches.
+    /// The first violation that the disk hook found.
     pub(crate) violation: Mutex<Option<String>>,
 }
 
@@ -133,7 +134,8 @@ impl World {
         })
     }
 
-    /// What the store says of itself at this moment holds from this moment on: readers act on it.
+    /// Checks the offsets that the broker reports now, and records the flushed offsets as guarantees. Readers act on
+    /// these offsets, so they must hold from the moment they are visible.
     pub(crate) fn note_published(&self) -> Result<(), String> {
         let Some(topic) = held(&self.topic).clone() else { return Ok(()) };
         let mut model = held(&self.model);
@@ -143,11 +145,11 @@ impl World {
             let log = &mut model.partitions[partition];
             if durable > end || end > log.sent.len() as u64 || end < log.appended {
                 let problem = format!("{} acked, {} sent", log.appended, log.sent.len());
-                return Err(format!("partition {partition}: {metrics:?} cannot be with {problem}"));
+                return Err(format!("partition {partition}: {metrics:?} is impossible with {problem}"));
             }
             let before = published.get(partition).copied().unwrap_or_default();
             if end < before.0 || durable < before.1 {
-                return Err(format!("partition {partition}: {metrics:?} goes back behind {before:?}"));
+                return Err(format!("partition {partition}: the offsets went back from {before:?} to {metrics:?}"));
             }
             log.synced = log.synced.max(durable);
         }
@@ -160,7 +162,7 @@ impl World {
     }
 }
 
-/// One open broker and what a program has of it.
+/// An open broker, with the application's topic, producers and consumer.
 pub(crate) struct Session {
     world: Arc<World>,
     settings: Settings,
@@ -172,7 +174,8 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Opens what is there, checks it, and goes on from it. The inner error is the store's.
+    /// Opens and verifies the disk, then starts a session. The inner error is the broker's; the outer one is a
+    /// violation.
     pub(crate) fn open(
         fs: &Simulated,
         world: &Arc<World>,
@@ -184,7 +187,7 @@ impl Session {
         Self::of(found, world, settings, loss)
     }
 
-    /// Goes on from what was found.
+    /// Starts a session on a recovered broker, and adopts the recovered state into the model.
     pub(crate) fn of(
         found: Found,
         world: &Arc<World>,
@@ -209,7 +212,7 @@ impl Session {
         let open = |topic: Topic| -> Result<Self, Error> {
             held(&world.model).exists = true;
             held(&world.published).clear();
-            // All that is sent together in one call fits one batch, where it may.
+            // Let the records of one call share one batch, up to the topic's batch limit.
             let producer = topic.producer_builder().batch_bytes(1 << 20);
             let (synced, appended) = (producer.clone().build()?, producer.acks(Acks::Appended).build()?);
             *held(&world.topic) = Some(topic.clone());
@@ -219,7 +222,7 @@ impl Session {
         Ok(topic.and_then(open))
     }
 
-    /// Makes a call and tells the model how it went. The inner error is the store's, the outer is a broken promise.
+    /// Makes a call and records its result in the model. The inner error is the broker's; the outer one is a violation.
     pub(crate) fn call(&mut self, call: Call, random: &mut Random) -> Result<Result<(), Error>, String> {
         let called = match call {
             Call::Send(acks) => self.send(acks, random),
@@ -268,14 +271,18 @@ impl Session {
                 }
             }
         }
-        // What is in the log or may be: a record that comes back is not, and one behind it may be.
+        // Collect the records that are or may be in the log. A record returned in the error is not, but later ones may
+        // be.
         let mut kept = Vec::new();
         let mut offsets = Vec::new();
         for (ticket, sent) in tickets.into_iter().zip(sent) {
             match ticket.wait() {
                 Ok(offset) => {
                     if offset != first + kept.len() as u64 {
-                        return Err(format!("acked at {offset}, and {} was next", first + kept.len() as u64));
+                        return Err(format!(
+                            "acked at offset {offset}, but the next offset was {}",
+                            first + kept.len() as u64
+                        ));
                     }
                     offsets.push(offset);
                     kept.push(sent);
@@ -284,14 +291,17 @@ impl Session {
                     if refused.record.is_none() {
                         kept.push(sent);
                         if !refused.error.is_fenced() {
-                            return Err(format!("a record may be in the log, with {}", refused.error));
+                            return Err(format!(
+                                "a record's outcome is unknown, but the partition has not failed: {}",
+                                refused.error
+                            ));
                         }
                     }
                     failed.get_or_insert(*refused.error);
                 }
             }
         }
-        // What failed is told once, here or by the next flush.
+        // Flush to clear any failure that the producer has not reported yet.
         let _ = self.producer(acks).flush();
         self.model().replace(partition, first, kept);
         if !offsets.is_empty() {
@@ -329,7 +339,9 @@ impl Session {
             let mine: Vec<_> = answers.by_ref().take(sent.len()).collect();
             let there: Vec<u64> = mine.iter().map_while(|answer| answer.map(|metadata| metadata.offset)).collect();
             if mine[there.len()..].iter().any(Option::is_some) {
-                return Err(format!("partition {partition}: of one batch some later records are there: {mine:?}"));
+                return Err(format!(
+                    "partition {partition}: a record was stored after an earlier one failed: {mine:?}"
+                ));
             }
             match &error {
                 None => self.acked(*partition, acks, *first, &there)?,
@@ -339,7 +351,7 @@ impl Session {
                         self.model().at(*partition).is_fenced = true;
                         continue;
                     }
-                    // In the log, and perhaps not on the disk.
+                    // These records are in the log, but may not be synced.
                     if !there.is_empty() {
                         self.acked(*partition, Acks::Appended, *first, &there)?;
                     }
@@ -353,14 +365,16 @@ impl Session {
     fn read(&mut self, visibility: Visibility) -> Result<Result<(), Error>, String> {
         let model = self.model().clone();
         let ends = image::read(&self.topic, &model, visibility)?;
-        // After a kill what was synced before is durable, and said to be only after the next sync.
+        // After a kill, records synced earlier are durable, but are reported as durable only after the next fsync.
         let durable = self.topic.metrics().into_iter().map(|metrics| metrics.durable_end);
         for ((partition, end), durable) in ends.into_iter().enumerate().zip(durable) {
             let log = &model.partitions[partition];
             let may_be_fenced = log.is_fenced || self.world.has_faults.load(Ordering::Relaxed);
             let least = if visibility == Visibility::Durable || may_be_fenced { durable } else { log.appended };
             if end < least {
-                return Err(format!("partition {partition}: a reader sees no more than {end}, {least} were acked"));
+                return Err(format!(
+                    "partition {partition}: the reader stopped at {end}, but {least} records were acked"
+                ));
             }
             if visibility == Visibility::Durable {
                 let log = &mut self.model().partitions[partition];
@@ -379,7 +393,7 @@ impl Session {
                 Err(error) => return Ok(Err(error)),
             }
         }
-        let consumer = self.group.as_mut().expect("it was just made");
+        let consumer = self.group.as_mut().expect("the consumer was created above");
         let before = consumer.positions();
         let batch = match consumer.poll(Duration::ZERO) {
             Ok(Some(batch)) => batch,
@@ -399,7 +413,7 @@ impl Session {
             }
         }
         if let Err(error) = batch.commit() {
-            // Where it stands is not known; the next consumer asks.
+            // The outcome of the commit is unknown. The next consumer reads the offset from the broker.
             self.group = None;
             return Ok(Err(error));
         }
@@ -427,7 +441,7 @@ impl Session {
         Ok(())
     }
 
-    /// Sizes of records that are sent together, and whether they fit one batch.
+    /// Picks the sizes of up to five records to send together. Also returns whether they fit in one batch.
     fn several(&self, random: &mut Random) -> (Vec<usize>, bool) {
         const BATCH: usize = 16_320;
         let sizes: Vec<usize> = (0..=random.index(5)).map(|_| self.settings.sizes.one(random)).collect();
@@ -435,10 +449,10 @@ impl Session {
         (sizes, is_one_batch)
     }
 
-    /// The store said where these records are, and how safe they are.
+    /// Checks the offsets of an acknowledgement and records its durability in the model.
     fn acked(&self, partition: u32, acks: Acks, first: u64, offsets: &[u64]) -> Result<(), String> {
         if !offsets.iter().copied().eq(first..first + offsets.len() as u64) {
-            return Err(format!("partition {partition}: acked at {offsets:?}, and {first} was next"));
+            return Err(format!("partition {partition}: acked at {offsets:?}, but the next offset was {first}"));
         }
         let mut model = self.model();
         let log = model.at(partition);
@@ -453,7 +467,7 @@ impl Session {
         Ok(())
     }
 
-    /// The store said that the records from `from` on are not there, or may be.
+    /// Records a failed send. The records from offset `from` are not in the log, unless the partition has failed.
     fn refused(&self, partition: u32, from: u64, error: Error) -> Error {
         let mut model = self.model();
         if error.is_fenced() {
@@ -464,7 +478,7 @@ impl Session {
         error
     }
 
-    /// Ends it in order: everything is on the disk when this returns without an error.
+    /// Closes the broker cleanly. If this succeeds, all records and commits must be durable.
     pub(crate) fn close(self) -> Result<Result<(), Error>, String> {
         let Self { world, broker, .. } = self;
         let closed = broker.close(Duration::from_secs(60));
@@ -473,7 +487,7 @@ impl Session {
             let mut model = held(&world.model);
             for log in &mut model.partitions {
                 if log.is_fenced {
-                    return Err("a broker with a fenced partition was closed as if all were well".into());
+                    return Err("close succeeded although a partition had failed".into());
                 }
                 log.synced = log.appended;
                 log.commits.synced = log.commits.appended;
@@ -484,7 +498,7 @@ impl Session {
         Ok(closed)
     }
 
-    /// Lets go of everything at once.
+    /// Drops the broker without closing it.
     pub(crate) fn abandon(self) {
         *held(&self.world.topic) = None;
     }
