@@ -1,20 +1,20 @@
-//! The long texts: how the crate is built, what it writes, what it promises, and what its words mean.
+//! The manual. Its pages are compiled with the crate, so their examples run as tests and their links are checked.
 //!
-//! They are compiled with the crate, so their examples run and their links are checked.
-//!
-//! - [`architecture`]: the parts in their order, who runs what, why so and not otherwise
-//! - [`life_of_a_record`]: one record from `send` to `commit`, step by step
-//! - [`consuming`]: groups and their members, where they stand, how long records are kept
-//! - [`operations`]: for those who run a broker: who may do what, and how much, and how to watch it
-//! - `kafka`, with the feature `network`: the port for Kafka clients, what is served there and what is different
-//! - `command_line`, with the feature `cli`: the program `headwater`, what it writes, and its exit codes
-//! - `security`, with the feature `network`: ports for other machines, with TLS and logins
-//! - `cluster`, with the feature `network`: several processes as one broker, what each failure costs, and the way out
-//! - [`guarantees`]: the promises one by one, what each needs, and where it is tested
-//! - [`timers`]: every timeout, age and interval, with its default
-//! - [`performance`]: every measured figure, beside the peers, with its command
-//! - [`format`](mod@format): every byte on the disk, by numbered rules
-//! - [`glossary`]: one word per thing
+//! | Page | Contents |
+//! |---|---|
+//! | [`consuming`] | Groups, offsets, retention, compaction, work queues, exactly once |
+//! | [`guarantees`] | Durability, ordering and delivery, with their conditions and tests |
+//! | [`operations`] | ACLs, backup and salvage, quotas, metrics, alerts |
+//! | `security` (feature `network`) | TLS, SASL and users |
+//! | `cluster` (feature `network`) | Bootstrap, membership, failures, rolling upgrades |
+//! | `kafka` (feature `network`) | Supported Kafka APIs, and differences from Kafka |
+//! | `command_line` (feature `cli`) | Commands, JSON output, exit codes |
+//! | [`timers`] | Every timeout and interval, with its default |
+//! | [`performance`] | Measurements, with their commands and hardware |
+//! | [`life_of_a_record`] | The path from `send` to `commit` |
+//! | [`format`](mod@format) | The layout of every file, as numbered rules |
+//! | [`glossary`] | Terms |
+//! | [`architecture`] | The source tree and its design, for contributors |
 
 #[doc = include_str!("../../ARCHITECTURE.md")]
 pub mod architecture {}
@@ -59,7 +59,7 @@ pub mod format {}
 #[doc = include_str!("glossary.md")]
 pub mod glossary {}
 
-/// The README's code is compiled as it stands there.
+/// Compiles the README's example as a doc test.
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]
 mod readme {}
