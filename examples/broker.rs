@@ -1,10 +1,10 @@
-//! Serves the topics of a directory to Kafka clients, for tests from outside.
+//! A minimal Kafka-compatible server, which black-box tests run against.
 //!
 //! `broker --dir DIR --listen ADDR`
 //!
-//! Prints `listening ADDR` when clients can connect, and serves until SIGTERM or SIGINT. Topics that clients ask for are
-//! made, with four partitions. On an error it prints `error <kind> <message>` and exits with 3. The daemon with more to
-//! choose from is `headwater serve`.
+//! Serves the topics in DIR until SIGTERM or SIGINT, and prints `listening ADDR` once clients can connect. Topics are
+//! created on demand, with four partitions. On an error it prints `error <kind> <message>` and exits with status 3. For
+//! a configurable server, use `headwater serve`.
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -53,17 +53,17 @@ fn serve(options: &Options) -> Result<()> {
     ctrlc::set_handler(move || {
         let _ = stop.send(());
     })
-    .expect("nobody else handles signals here");
+    .expect("cannot install the signal handler");
 
     let mut config = TopicConfig::default();
     config.partitions = 4;
     let broker = Broker::builder().data_dir(&options.dir).create_topics_on_demand(config).open()?;
-    // Suites ask for three replicas by habit.
+    // Client test suites often request a replication factor of 3, so accept any value.
     let port = broker.port().any_replication_factor().listen(&options.listen)?;
     let _ = writeln!(std::io::stdout(), "listening {}", port.addr());
 
     let _ = stopped.recv();
-    // Requests under way are answered first. Who takes longer asks again, here or elsewhere.
+    // Give in-flight requests 5 s to finish. Clients retry the requests that take longer.
     let _ = port.close(Duration::from_secs(5));
     broker.close(Duration::from_secs(30))
 }

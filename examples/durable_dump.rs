@@ -1,11 +1,13 @@
-//! Prints every record of the topic `check` that a directory holds, for tests from outside.
+//! Prints every record of the topic `check` in a data directory. Crash tests compare the output with the acks that
+//! `durable_writer` printed.
 //!
 //! `durable_dump DIR`
 //!
-//! Prints `<offset> <crc32 of value> <len>` per record and `error <kind> <from> <to>` per range that cannot be read, in
-//! order. Where nothing at all can be read it prints one `error <kind> 0 0`, says why on standard error, and exits with
-//! 3. Whatever the files hold, it ends in one of these ways. It opens the directory as any broker does, so that a crash
-//! is put right by it; damage is passed over and left as it is.
+//! Prints, in offset order, `<offset> <crc32 of value> <len>` for each record and `error <kind> <from> <to>` for each
+//! unreadable range. If nothing can be read, it prints a single `error <kind> 0 0`, writes the reason to standard error
+//! and exits with status 3. It never panics or hangs, whatever the files contain.
+//!
+//! The directory is opened like any broker's, so crash recovery runs. Corrupt ranges are skipped and left unchanged.
 
 use std::io::{BufWriter, Write};
 use std::path::Path;
@@ -34,17 +36,17 @@ fn main() -> ExitCode {
     status
 }
 
-/// Prints what is there; `next` is the offset behind what was printed.
+/// Prints the records and the corrupt ranges, and advances `next` to the offset after the last one printed.
 fn dump(dir: &Path, out: &mut impl Write, next: &mut u64) -> Result<(), Error> {
     if !dir.is_dir() {
-        let reason = "there is no such directory".into();
+        let reason = "the directory does not exist".into();
         return Err(Error::NotADataDirectory { path: dir.into(), reason });
     }
     let broker = Broker::builder().data_dir(dir).on_damage(OnDamage::Skip).open()?;
     let topic = broker.topic("check").open()?;
     let mut consumer = topic.consumer(Start::Earliest).build()?;
     while let Some(batch) = consumer.poll(Duration::ZERO)? {
-        // A batch says what was passed over on the way to any of its records: put in between, by offset.
+        // `skipped` lists all corrupt ranges before or between the batch's records. Interleave them by offset.
         let mut skipped = batch.skipped().iter().peekable();
         for record in &batch {
             while let Some(damage) = skipped.next_if(|damage| damage.from < record.offset()) {
@@ -52,7 +54,7 @@ fn dump(dir: &Path, out: &mut impl Write, next: &mut u64) -> Result<(), Error> {
             }
             let crc = crc32fast::hash(record.value());
             if writeln!(out, "{} {crc:08x} {}", record.offset(), record.value().len()).is_err() {
-                return Ok(()); // Nobody reads any more.
+                return Ok(()); // Standard output was closed.
             }
             *next = record.offset() + 1;
         }

@@ -1,10 +1,11 @@
-//! Appends records to the topic `check` and says each ack, for tests from outside that kill it.
+//! Appends records to the topic `check` and prints each ack. Crash tests kill this program, then check with
+//! `durable_dump` that every acked record survived.
 //!
 //! `durable_writer DIR --acks appended|synced --seed S [--records N] [--segment-bytes N] [--value-bytes N]`
 //!
-//! Prints `ack <offset> <crc32 of value>` behind each ack and before the next append, so that a line that was printed
-//! is one that was acked. On an error it prints `error <kind> <message>` and exits with 3. `durable_dump` reads what is
-//! there. The values follow from the seed and the record's number.
+//! Prints `ack <offset> <crc32 of value>` after each ack and before the next append, so every printed line stands for
+//! an acked record. On an error it prints `error <kind> <message>` and exits with status 3. Each value is derived from
+//! the seed and the record's number.
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -66,20 +67,20 @@ fn write(options: &Options) -> Result<(), Error> {
     let broker = Broker::open(&options.dir)?;
     let topic = broker.topic("check").segment_bytes(options.segment_bytes).open_or_create()?;
     let mut producer = topic.producer_builder().acks(options.acks).build()?;
-    // Written line by line: what a SIGKILL finds unwritten was not said to anybody.
+    // Standard output is line-buffered, so each ack is written out before the next append starts.
     let mut stdout = std::io::stdout().lock();
     let mut value = Vec::new();
     for number in 0..options.records {
         fill(&mut value, options, number);
         let sent = producer.send(Record::new(&value)).map_err(Error::from)?;
         if writeln!(stdout, "ack {} {:08x}", sent.offset, crc32fast::hash(&value)).is_err() {
-            break; // Nobody listens any more.
+            break; // Standard output was closed.
         }
     }
     broker.close(std::time::Duration::from_secs(60))
 }
 
-/// The value of a record: splitmix64 over seed and number.
+/// Fills `value` with pseudo-random bytes (SplitMix64) derived from the seed and the record's number.
 fn fill(value: &mut Vec<u8>, options: &Options, number: u64) {
     let mut state = options.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ number;
     value.clear();

@@ -1,16 +1,19 @@
-//! Exactly once: 20,013 flights go from a topic into a table of SQLite, by a process that is killed again and again.
+//! Exactly-once processing: copies 20,013 flights from a topic into a SQLite table, in a process that is killed
+//! repeatedly.
 //!
 //! ```text
 //! cargo run --release --example exactly_once
 //! ```
-//! What makes it exact is that the reader's positions live in the database too: a row and the position behind its
-//! record are committed in one transaction, or neither is. There is no consumer group, no commit to Headwater, and no
-//! unique key that would hide a row written twice.
+//! The consumer's offsets are stored in the same database as the rows. One SQLite transaction commits both a row and
+//! the offset after its record, so a crash keeps both or neither. The example uses no consumer group, commits no
+//! offsets to Headwater, and has no unique key that could hide a duplicate row.
 //!
-//! The example runs itself as a child that moves flights, kills it with SIGKILL at random moments, and lets the last
-//! one finish. Then it compares the table with the file, row by row, and fails if one is missing or there twice.
-//! Options: `--kills N` (default 20), `--seed N` (moments to be killed at).
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "it is a program")]
+//! The program starts itself as a child process that copies flights, and kills the child with SIGKILL at random times.
+//! The last child runs to completion. The parent then compares the table with the CSV file, and fails if a row is
+//! missing or duplicated.
+//!
+//! Options: `--kills N` (default 20), `--seed N` (seed for the kill times).
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "examples print their results")]
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -26,9 +29,9 @@ const FLIGHTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flight
 const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/exactly_once");
 const TOPIC: &str = "flights";
 const PARTITIONS: u32 = 4;
-/// Small transactions: there is always one to be killed in.
+/// Rows per transaction. Small, so that a kill is likely to interrupt a transaction.
 const ROWS_PER_TRANSACTION: usize = 50;
-/// A child lives at most so long after it has begun to read.
+/// Longest time that a child runs after it has started reading.
 const LIFE_MAX: Duration = Duration::from_millis(15);
 
 type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
@@ -48,16 +51,16 @@ fn main() -> ExitCode {
     }
 }
 
-// ── The child: from the topic into the table ──
+// ── Child process: copies the topic into the table ──
 
-/// Moves flights until none is left, from wherever the one before has come to.
+/// Copies all remaining flights, starting at the offsets stored in the database.
 fn move_all(dir: &str) -> Result<()> {
     let mut database = open_database(Path::new(dir))?;
     let broker = Broker::open(broker_dir(Path::new(dir)))?;
     let topic = broker.topic(TOPIC).open()?;
     let mut reader = topic.consumer(Start::Earliest).max_poll_records(ROWS_PER_TRANSACTION).build()?;
     seek_to_positions(&mut reader, &database)?;
-    println!("reading"); // tells the parent that it may kill
+    println!("reading"); // signals the parent to start the kill timer
 
     while let Some(batch) = reader.poll(Duration::ZERO)? {
         let transaction = database.transaction()?;
@@ -65,12 +68,12 @@ fn move_all(dir: &str) -> Result<()> {
             insert_flight(&transaction, std::str::from_utf8(record.value())?)?;
             note_position(&transaction, record.partition(), record.offset() + 1)?;
         }
-        transaction.commit()?; // rows and positions, or neither
+        transaction.commit()?; // commits the rows and the offsets atomically
     }
     Ok(())
 }
 
-/// Has the reader begin where the last committed transaction ended.
+/// Seeks each partition to the offset stored by the last committed transaction.
 fn seek_to_positions(reader: &mut Consumer, database: &Connection) -> Result<()> {
     for (partition, _) in reader.positions() {
         let mut found = database.prepare("SELECT next FROM positions WHERE partition = ?1")?;
@@ -82,7 +85,7 @@ fn seek_to_positions(reader: &mut Consumer, database: &Connection) -> Result<()>
 }
 
 fn insert_flight(transaction: &Transaction<'_>, line: &str) -> Result<()> {
-    let carrier = line.split(',').nth(9).ok_or_else(|| format!("not a flight: {line:?}"))?;
+    let carrier = line.split(',').nth(9).ok_or_else(|| format!("invalid flight record: {line:?}"))?;
     transaction.execute("INSERT INTO flights (carrier, line) VALUES (?1, ?2)", params![carrier, line])?;
     Ok(())
 }
@@ -108,7 +111,7 @@ fn broker_dir(dir: &Path) -> PathBuf {
     dir.join("broker")
 }
 
-// ── The parent: fills the topic, kills, and counts ──
+// ── Parent process: fills the topic, kills the children, checks the table ──
 
 fn supervise(options: &Options) -> Result<()> {
     let dir = Path::new(DIR);
@@ -120,7 +123,7 @@ fn supervise(options: &Options) -> Result<()> {
     let lines: Vec<&str> = csv.lines().skip(1).collect();
     fill(dir, &lines)?;
     println!("{} flights in topic {TOPIC}, {PARTITIONS} partitions, {}", lines.len(), dir.display());
-    println!("kill and go on, seed {}", options.seed);
+    println!("killing and restarting the child, seed {}", options.seed);
 
     let started = Instant::now();
     let mut moments = Moments(options.seed);
@@ -139,18 +142,19 @@ fn supervise(options: &Options) -> Result<()> {
     if !finished.success() {
         return Err(format!("the child failed: {finished}").into());
     }
-    println!("  the last one has finished, {:.1} s in all", started.elapsed().as_secs_f64());
+    println!("  the last child finished; {:.1} s in total", started.elapsed().as_secs_f64());
     check(dir, &lines)?;
     println!("{} rows, each flight exactly once, after {kills} kills", lines.len());
     Ok(())
 }
 
-/// Sends every flight, keyed by carrier. Closed again: the children need the directory for themselves.
+/// Sends every flight, keyed by carrier. Closes the broker afterwards, because only one process can open a data
+/// directory at a time.
 fn fill(dir: &Path, lines: &[&str]) -> Result<()> {
     let broker = Broker::open(broker_dir(dir))?;
     let mut producer = broker.topic(TOPIC).partitions(PARTITIONS).create()?.producer()?;
     for line in lines {
-        let carrier = line.split(',').nth(9).ok_or_else(|| format!("not a flight: {line:?}"))?;
+        let carrier = line.split(',').nth(9).ok_or_else(|| format!("invalid flight record: {line:?}"))?;
         let record = Record::new(line).key(carrier);
         let _ticket = producer.send_nowait(record).map_err(headwater::Error::from)?;
     }
@@ -159,28 +163,28 @@ fn fill(dir: &Path, lines: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// A child that has begun to read.
+/// Starts a child and waits until it reports that it is reading.
 fn start(dir: &Path) -> Result<Child> {
     let program = std::env::current_exe()?;
     let mut child = Command::new(program).arg("--move").arg(dir).stdout(Stdio::piped()).spawn()?;
-    let stdout = child.stdout.take().ok_or("the child has no output")?;
+    let stdout = child.stdout.take().ok_or("cannot capture the child's standard output")?;
     let mut said = String::new();
     BufReader::new(stdout).read_line(&mut said)?;
     if said.trim() != "reading" {
-        return Err(format!("the child ended early: {}", child.wait()?).into());
+        return Err(format!("the child exited before it started reading: {}", child.wait()?).into());
     }
     Ok(child)
 }
 
-/// Kills the child when its time is over. How it ended if it was done before.
+/// Kills the child after `life`. Returns its exit status if it exited by itself first.
 fn kill_after(child: &mut Child, life: Duration) -> Result<Option<std::process::ExitStatus>> {
     std::thread::sleep(life);
     if let Some(status) = child.try_wait()? {
         return Ok(Some(status));
     }
-    child.kill()?; // SIGKILL: nothing of it is run any more
+    child.kill()?; // SIGKILL: no destructor or other cleanup runs
     let status = child.wait()?;
-    // It may have ended between the question and the kill.
+    // The child may have finished between `try_wait` and `kill`.
     Ok(Some(status).filter(|status| status.success()))
 }
 
@@ -188,7 +192,7 @@ fn rows(dir: &Path) -> Result<i64> {
     Ok(open_database(dir)?.query_row("SELECT count(*) FROM flights", [], |row| row.get(0))?)
 }
 
-/// Compares the table with the file: the same rows, each as often.
+/// Checks that the table contains each line of the file exactly as often as the file does.
 fn check(dir: &Path, lines: &[&str]) -> Result<()> {
     let mut expected = BTreeMap::<&str, i64>::new();
     lines.iter().for_each(|line| *expected.entry(line).or_default() += 1);
@@ -199,20 +203,20 @@ fn check(dir: &Path, lines: &[&str]) -> Result<()> {
         let (line, times): (String, i64) = (row.get(0)?, row.get(1)?);
         let wanted = expected.remove(line.as_str()).unwrap_or(0);
         if times != wanted {
-            return Err(format!("this flight is there {times} times instead of {wanted}: {line}").into());
+            return Err(format!("the table has this flight {times} times, expected {wanted}: {line}").into());
         }
     }
     match expected.first_key_value() {
         None => Ok(()),
-        Some((line, _)) => Err(format!("{} flights are missing, among them {line}", expected.len()).into()),
+        Some((line, _)) => Err(format!("{} flights are missing, including {line}", expected.len()).into()),
     }
 }
 
-/// Moments to be killed at, drawn from a seed.
+/// Seeded random generator of kill delays.
 struct Moments(u64);
 
 impl Moments {
-    /// One between 0 and `max`.
+    /// Returns a random delay between zero and `max`.
     fn next(&mut self, max: Duration) -> Duration {
         // SplitMix64.
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -240,7 +244,7 @@ impl Options {
             match option.as_str() {
                 "--kills" => options.kills = value.parse().map_err(refused)?,
                 "--seed" => options.seed = value.parse().map_err(refused)?,
-                _ => return Err(format!("{option} is not understood; {USAGE}").into()),
+                _ => return Err(format!("unknown option {option}; {USAGE}").into()),
             }
         }
         Ok(options)

@@ -1,13 +1,14 @@
-//! Job queue: 20,013 flights are jobs. Most are done at once; some fail at first and are retried later, a few fail
-//! always and become dead letters, one worker panics and one hangs. In the end every flight is accounted for, once.
+//! Job queue: processes 20,013 flights as jobs, with retries, dead letters and failing workers. One worker panics and
+//! another hangs, yet every flight is processed exactly once.
 //!
 //! ```text
 //! cargo run --release --example job_queue
 //! ```
-//! The job is to send a traveller's compensation. A flight that was late by more than an hour needs an answer from the
-//! airline, which comes at the second or third time of asking; one that was cancelled has no such number (the file says
-//! `NA`), and is for a person to look at. What was paid is booked by flight, so that paying twice would be noticed.
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "it is a program")]
+//! Each job pays the passenger compensation for one flight, and most succeed on the first delivery. A flight delayed by
+//! more than an hour needs a reply from the airline, which arrives on the second or third attempt. A cancelled flight
+//! has no delay (`NA` in the file), so its job always fails and goes to the dead-letter topic for manual review.
+//! Payments are counted per flight, to detect a double payment.
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "examples print their results")]
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -22,9 +23,9 @@ use headwater::{Backoff, Broker, Delivery, Queue, Record, Start};
 const FLIGHTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.csv");
 const PARTITIONS: u32 = 4;
 const WORKERS: usize = 4;
-/// What a worker takes at a time.
+/// Maximum number of jobs that a worker takes at once.
 const BATCH: usize = 64;
-/// Whoever has a job for longer has lost it.
+/// Visibility timeout: a job that is not acked within this time is redelivered.
 const VISIBILITY: Duration = Duration::from_secs(1);
 const DELIVERIES_MAX: u32 = 4;
 
@@ -62,7 +63,7 @@ fn tell(dir: &std::path::Path) -> Result<(), Box<dyn Error>> {
     work(&office, &queue)?;
     let metrics = queue.metrics();
     println!(
-        "  {} deliveries for {} jobs: {} acked, {} given up; {} came again because their worker hung",
+        "  {} deliveries for {} jobs: {} acked, {} dead-lettered, {} redelivered after a worker hung",
         metrics.delivered,
         lines.len(),
         metrics.acked,
@@ -73,20 +74,20 @@ fn tell(dir: &std::path::Path) -> Result<(), Box<dyn Error>> {
     expect("dead letters", metrics.dead_lettered, cancelled as u64)?;
     expect("acks", metrics.acked, (lines.len() - cancelled) as u64)?;
 
-    // The process ends here, for all the queue knows, and another begins.
+    // Simulate a restart: close the broker and open it again.
     drop(queue);
     broker.close(Duration::from_secs(10))?;
     let broker = Broker::open(dir)?;
     let queue = open_queue(&broker)?;
     if let Some(job) = queue.take(Duration::ZERO)? {
-        return Err(format!("{job:?} came again after it was done").into());
+        return Err(format!("{job:?} was redelivered after it had been acked").into());
     }
-    println!("opened anew: nothing is left to do");
+    println!("after a restart: no jobs are left");
     look_at_letters(&broker)?;
 
-    // A person has found out what to do about cancelled flights.
+    // Assume that the cancelled flights have been reviewed, and move the dead letters back into the queue.
     let again = queue.redrive(u64::MAX)?;
-    expect("letters sent back", again, cancelled as u64)?;
+    expect("redriven dead letters", again, cancelled as u64)?;
     let start = Instant::now();
     while let Some(job) = queue.take(Duration::ZERO)? {
         let mut jobs = vec![job];
@@ -94,9 +95,9 @@ fn tell(dir: &std::path::Path) -> Result<(), Box<dyn Error>> {
         jobs.iter().for_each(|job| office.book(job));
         queue.ack_all(jobs)?;
     }
-    println!("sent back {again} dead letters and did them in {:.0} ms", start.elapsed().as_secs_f64() * 1e3);
+    println!("redrove and processed {again} dead letters in {:.0} ms", start.elapsed().as_secs_f64() * 1e3);
     check(&office, lines.len())?;
-    println!("every flight is accounted for, once");
+    println!("every flight was processed exactly once");
     broker.close(Duration::from_secs(10))?;
     Ok(())
 }
@@ -112,29 +113,30 @@ fn open_queue(broker: &Broker) -> headwater::Result<Queue> {
         .build()
 }
 
-/// Four workers, of which one panics over a job, and one hangs with some in its hands.
+/// Runs four workers until every job is acked or dead-lettered. One worker panics and another hangs, each while holding
+/// jobs.
 fn work(office: &Office, queue: &Queue) -> Result<(), Box<dyn Error>> {
     let start = Instant::now();
-    // Said below in fewer words.
+    // Silence the deliberate panic. The summary below reports it.
     std::panic::set_hook(Box::new(|_| {}));
     let done: Result<Vec<()>, headwater::Error> = thread::scope(|scope| {
         let clerks: Vec<_> = (0..WORKERS).map(|number| scope.spawn(move || office.staff(number, queue))).collect();
-        let ended = clerks.into_iter().map(|clerk| clerk.join().expect("a clerk catches its panics"));
+        let ended = clerks.into_iter().map(|clerk| clerk.join().expect("a worker's panic was not caught"));
         ended.collect()
     });
     drop(std::panic::take_hook());
     done?;
     let (retries, panics) = (office.retries.load(Ordering::Relaxed), office.panics.load(Ordering::Relaxed));
     println!(
-        "{WORKERS} workers were done in {:.0} ms; {retries} times the airline had to be asked again, {panics} worker panicked",
+        "{WORKERS} workers finished in {:.0} ms; {retries} retries waited for the airline, {panics} worker panicked",
         start.elapsed().as_secs_f64() * 1e3
     );
     expect("panics", panics, 1)
 }
 
-/// Where work is done and booked.
+/// State shared by the workers.
 struct Office {
-    /// Payments by flight.
+    /// Number of payments made for each flight.
     books: Mutex<BTreeMap<String, u32>>,
     to_be_booked: usize,
     retries: AtomicU64,
@@ -153,10 +155,10 @@ impl Office {
         }
     }
 
-    /// One worker, hired anew when it panics.
+    /// Runs one worker, and restarts it if it panics.
     fn staff(&self, number: usize, queue: &Queue) -> headwater::Result<()> {
         loop {
-            // A panic drops the jobs that the worker had: they come back.
+            // A panic drops the worker's unacked deliveries, and the queue redelivers them.
             let worked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.serve(number, queue)));
             match worked {
                 Ok(ended) => return ended,
@@ -169,13 +171,13 @@ impl Office {
         while !self.is_done(queue) {
             let jobs = queue.take_batch(BATCH, Duration::from_millis(20))?;
             if number == 1 && !jobs.is_empty() && self.panics.load(Ordering::Relaxed) == 0 {
-                panic!("a worker's own fault, with {} jobs in its hands", jobs.len());
+                panic!("simulated worker panic while holding {} jobs", jobs.len());
             }
             if number == 2 && !jobs.is_empty() && !self.has_hung.swap(true, Ordering::Relaxed) {
                 thread::sleep(VISIBILITY * 2);
-                // Whatever it answers now is refused: others have been given its jobs.
-                let refusal = queue.ack_all(jobs).expect_err("too late");
-                println!("  a worker that hung is told: {refusal}");
+                // The visibility timeout has expired, so the queue rejects this late ack.
+                let refusal = queue.ack_all(jobs).expect_err("the queue accepted an ack after the visibility timeout");
+                println!("  the late ack of the hung worker was rejected: {refusal}");
                 continue;
             }
             self.answer(queue, jobs)?;
@@ -188,7 +190,7 @@ impl Office {
         for job in jobs {
             let late = delay(std::str::from_utf8(job.record().value()).unwrap_or_default());
             match late {
-                // By backoff, until it has used up its deliveries.
+                // Cancelled flight: retry with backoff. After `DELIVERIES_MAX` deliveries the job is dead-lettered.
                 None => job.retry()?,
                 Some(minutes) if minutes > 60 && job.deliveries() < 2 + u32::from(minutes > 120) => {
                     self.retries.fetch_add(1, Ordering::Relaxed);
@@ -197,7 +199,7 @@ impl Office {
                 Some(_) => paid.push(job),
             }
         }
-        // One wait for the disk for all of them; booked once the ack is safe.
+        // `ack_all` needs one fsync for the whole batch. Record the payments only once the acks are durable.
         let booked: Vec<String> = paid.iter().map(flight).collect();
         queue.ack_all(paid)?;
         booked.into_iter().for_each(|flight| self.pay(flight));
@@ -209,20 +211,20 @@ impl Office {
     }
 
     fn pay(&self, flight: String) {
-        *self.books.lock().expect("no clerk panics over the books").entry(flight).or_default() += 1;
+        *self.books.lock().expect("the payments lock is poisoned").entry(flight).or_default() += 1;
     }
 
     fn is_done(&self, queue: &Queue) -> bool {
-        let booked = self.books.lock().expect("no clerk panics over the books").len();
+        let booked = self.books.lock().expect("the payments lock is poisoned").len();
         let metrics = queue.metrics();
         booked == self.to_be_booked && metrics.ready + metrics.in_flight + metrics.delayed + metrics.dead_waiting == 0
     }
 }
 
-/// A few dead letters, with what is known of them.
+/// Prints the first dead letters, with the headers that the queue added to them.
 fn look_at_letters(broker: &Broker) -> Result<(), Box<dyn Error>> {
     let mut letters = broker.topic("flights.dead").open()?.consumer(Start::Earliest).max_poll_records(2).build()?;
-    let batch = letters.poll(Duration::ZERO)?.ok_or("there are dead letters")?;
+    let batch = letters.poll(Duration::ZERO)?.ok_or("the dead-letter topic is empty")?;
     println!("the first dead letters:");
     for letter in &batch {
         let told: Vec<String> = letter
@@ -239,14 +241,14 @@ fn look_at_letters(broker: &Broker) -> Result<(), Box<dyn Error>> {
 }
 
 fn check(office: &Office, expected: usize) -> Result<(), Box<dyn Error>> {
-    let books = office.books.lock().expect("no clerk panics over the books");
-    expect("flights booked", books.len() as u64, expected as u64)?;
+    let books = office.books.lock().expect("the payments lock is poisoned");
+    expect("flights paid", books.len() as u64, expected as u64)?;
     expect("most payments for one flight", books.values().max().copied().unwrap_or(0).into(), 1)
 }
 
 fn expect(what: &str, found: u64, expected: u64) -> Result<(), Box<dyn Error>> {
     if found != expected {
-        return Err(format!("{what}: {found}, not {expected}").into());
+        return Err(format!("{what}: found {found}, expected {expected}").into());
     }
     Ok(())
 }
@@ -255,7 +257,7 @@ fn flight(job: &Delivery) -> String {
     flight_of(job.record().value())
 }
 
-/// The carrier, the number, the origin and the scheduled time: no two flights have the same.
+/// Returns a unique ID for a flight, made of its carrier, number, origin, destination and scheduled time.
 fn flight_of(line: &[u8]) -> String {
     let line = String::from_utf8_lossy(line);
     let fields: Vec<&str> = line.split(',').collect();
@@ -266,7 +268,7 @@ fn carrier(line: &str) -> &str {
     line.split(',').nth(9).unwrap_or_default()
 }
 
-/// Minutes between scheduled and actual departure; `None` if it was cancelled.
+/// Returns the departure delay in minutes, or `None` if the flight was cancelled.
 fn delay(line: &str) -> Option<i64> {
     line.split(',').nth(5)?.parse().ok()
 }

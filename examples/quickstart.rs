@@ -1,15 +1,19 @@
-//! Quickstart: 20,013 flights go into a topic, and a consumer group reads them and works out who was late.
+//! Quickstart: writes 20,013 flights to a topic, then reads them in a consumer group and prints each carrier's mean
+//! departure delay.
 //!
 //! ```text
-//! cargo run --example quickstart                # writes the flights, reads them, commits
-//! cargo run --example quickstart                # finds them there, and nothing left to read
-//! cargo run --example quickstart -- --again     # writes them once more, reads only what is new
+//! cargo run --example quickstart                # writes the flights, reads them and commits the offsets
+//! cargo run --example quickstart                # resumes at the committed offsets: nothing left to read
+//! cargo run --example quickstart -- --again     # appends the flights again and reads only the new records
 //! ```
-//! Options: `--dir DIR` (default: `target/quickstart` in this project), `--group NAME` (default: `delays`; another
-//! group begins at the start), `--stop-after N` (end after about N records, as if interrupted), `--again`.
+//! Options:
+//! - `--dir DIR`: the data directory (default: `target/quickstart` in this project).
+//! - `--group NAME`: the consumer group (default: `delays`). A new group starts at the earliest offset.
+//! - `--stop-after N`: stop after about N records, as if interrupted.
+//! - `--again`: append the flights even if the topic already has records.
 //!
-//! With `cargo run --release` the first build takes longer, and the printed rates are those of an optimised program.
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "it is a program")]
+//! Use `cargo run --release` for realistic rates. The first release build takes longer.
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "examples print their results")]
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -35,7 +39,7 @@ fn main() -> ExitCode {
 }
 
 fn run(options: &Options) -> Result<(), Box<dyn Error>> {
-    // A value in this process: no daemon, no port, no runtime.
+    // The broker is an ordinary value in this process. It needs no daemon, socket or async runtime.
     let broker = Broker::open(&options.dir)?;
     let flights = broker.topic(TOPIC).partitions(PARTITIONS).open_or_create()?;
     println!("{} in {}", flights.name(), options.dir.display());
@@ -45,7 +49,7 @@ fn run(options: &Options) -> Result<(), Box<dyn Error>> {
         let departures: Vec<Flight> = csv.lines().skip(1).map(Flight::parse).collect::<Result<_, _>>()?;
         write(&flights, &departures)?;
     } else {
-        println!("  found {} records there; `--again` writes them once more", grouped(records(&flights)?));
+        println!("  already has {} records; pass `--again` to append the flights again", grouped(records(&flights)?));
     }
     read(&broker, options)?;
     if cfg!(debug_assertions) {
@@ -56,18 +60,18 @@ fn run(options: &Options) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Sends every departure, keyed by carrier, stamped with its scheduled time.
+/// Sends every flight, with the carrier as key and the scheduled departure as timestamp.
 fn write(flights: &Topic, departures: &[Flight]) -> headwater::Result<()> {
     let start = Instant::now();
-    let mut producer = flights.producer()?; // Acks::Synced: done is on the disk
+    let mut producer = flights.producer()?; // the default is `Acks::Synced`: records are acked after an fsync
     for flight in departures {
         let record = Record::new(flight.line).key(flight.carrier).timestamp(flight.departure);
-        // Not waited for one by one: batches fill up, and the flush below waits for all of them and tells any error.
+        // `send_nowait` batches records in the background. `flush` waits for all of them and returns any error.
         let _ticket = producer.send_nowait(record)?;
     }
     producer.flush()?;
     let count = departures.len() as u64;
-    println!("  wrote {} records, on the disk, {}", grouped(count), rate(count, start));
+    println!("  wrote and fsynced {} records {}", grouped(count), rate(count, start));
 
     for partition in 0..flights.config().partitions {
         let offsets = flights.offsets(partition)?;
@@ -76,7 +80,7 @@ fn write(flights: &Topic, departures: &[Flight]) -> headwater::Result<()> {
     Ok(())
 }
 
-/// Reads for the group what it has not done with, and shows how late each carrier was.
+/// Reads from the group's committed offsets to the end of the topic, and prints each carrier's mean delay.
 fn read(broker: &Broker, options: &Options) -> Result<(), Box<dyn Error>> {
     let mut consumer =
         broker.consumer(&options.group, Start::Earliest).topics([TOPIC]).max_poll_records(4_000).build()?;
@@ -84,9 +88,9 @@ fn read(broker: &Broker, options: &Options) -> Result<(), Box<dyn Error>> {
     println!("group {}", options.group);
     if resumes {
         let offsets: Vec<String> = consumer.positions().iter().map(|(_, offset)| offset.to_string()).collect();
-        println!("  resumes where it committed: offsets {}", offsets.join(", "));
+        println!("  resumes at its committed offsets: {}", offsets.join(", "));
     } else {
-        println!("  is new here and begins at the start");
+        println!("  has no committed offsets and starts at the beginning");
     }
     println!("  has {} records to read", grouped(consumer.lag()));
 
@@ -97,19 +101,20 @@ fn read(broker: &Broker, options: &Options) -> Result<(), Box<dyn Error>> {
         && let Some(batch) = consumer.poll(Duration::ZERO)?
     {
         for record in &batch {
-            // Key and value are borrowed from the log itself.
+            // The key and the value are borrowed from the log, without a copy.
             let flight = Flight::parse(std::str::from_utf8(record.value())?)?;
             carriers.entry(flight.carrier.to_owned()).or_default().add(flight.delay);
         }
         read += batch.len() as u64;
-        batch.commit()?; // after the work: a crash before this line repeats the batch, it never loses it
+        // Commit after processing, for at-least-once delivery: a crash before this line redelivers the batch.
+        batch.commit()?;
     }
     if read == 0 {
-        println!("  nothing was left: it has done with every record of the topic");
-        println!("  try `--again` for more records, `--group another` for a reader that begins at the start");
+        println!("  nothing to read: the group has already committed every record");
+        println!("  pass `--again` to append more records, or `--group another` to read from the beginning");
         return Ok(());
     }
-    println!("  read {} records, commits included, {}", grouped(read), rate(read, start));
+    println!("  read and committed {} records {}", grouped(read), rate(read, start));
     println!("  left to read: {}", grouped(consumer.lag()));
     show(&carriers);
     Ok(())
@@ -127,13 +132,13 @@ fn show(carriers: &BTreeMap<String, Delays>) {
     }
 }
 
-/// A line of the file, and what is of interest in it.
+/// One line of the CSV file, and the fields that this example uses.
 struct Flight<'a> {
     line: &'a str,
     carrier: &'a str,
-    /// Minutes between scheduled and actual departure; `None` if it was cancelled.
+    /// Departure delay in minutes, or `None` if the flight was cancelled.
     delay: Option<i64>,
-    /// Scheduled.
+    /// Scheduled departure time.
     departure: Timestamp,
 }
 
@@ -146,15 +151,15 @@ impl<'a> Flight<'a> {
             let departure = Timestamp(millis(hour)? + minute.parse::<i64>().ok()? * 60_000);
             Some(Self { line, carrier, delay, departure })
         };
-        flight().ok_or_else(|| format!("not a flight: {line:?}"))
+        flight().ok_or_else(|| format!("invalid flight record: {line:?}"))
     }
 }
 
-/// Milliseconds since 1970 of a time such as `2013-01-01T10:00:00Z`.
+/// Converts a time such as `2013-01-01T10:00:00Z` to milliseconds since the Unix epoch, ignoring minutes and seconds.
 fn millis(time: &str) -> Option<i64> {
     let number = |at: std::ops::Range<usize>| time.get(at)?.parse::<i64>().ok();
     let (year, month, day, hour) = (number(0..4)?, number(5..7)?, number(8..10)?, number(11..13)?);
-    // Years that begin in March end with the leap day.
+    // Start the year in March, so that the leap day is its last day.
     let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
     let days = year * 365 + year / 4 - year / 100 + year / 400 + (month * 153 + 2) / 5 + day - 719_469;
     Some((days * 24 + hour) * 3_600_000)
@@ -183,7 +188,7 @@ impl Delays {
     }
 }
 
-/// `20013` as `20,013`.
+/// Formats a number with thousands separators: `20013` becomes `20,013`.
 fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let groups: Vec<&str> = digits.as_bytes().rchunks(3).rev().filter_map(|group| str::from_utf8(group).ok()).collect();
@@ -214,7 +219,7 @@ impl Options {
                 "--group" => options.group = value()?,
                 "--stop-after" => options.stop_after = value()?.parse().map_err(|_| "--stop-after needs a number")?,
                 "--again" => options.again = true,
-                _ => return Err(format!("{option} is not understood; {USAGE}").into()),
+                _ => return Err(format!("unknown option {option}; {USAGE}").into()),
             }
         }
         Ok(options)

@@ -1,10 +1,12 @@
-//! A port that other machines may reach: TLS, logins and permissions.
+//! A Kafka listener with TLS, SASL authentication and ACLs.
 //!
 //! `secure_broker --dir DIR --listen ADDR`
 //!
-//! Where there are no certificates in DIR it makes some, for 127.0.0.1 and localhost, and prints `listening ADDR` when
-//! clients can connect, until SIGTERM or SIGINT. `admin` may do everything, `shop` may write to the topic `orders`, and
-//! `charts` may read it in groups whose names begin with `charts`. Their passwords are their names and `-secret`:
+//! Generates a self-signed certificate for 127.0.0.1 and localhost if DIR has none. Prints `listening ADDR` once
+//! clients can connect, and serves until SIGTERM or SIGINT.
+//!
+//! There are three users. `admin` is a super user, `shop` may write to the topic `orders`, and `charts` may read that
+//! topic in groups whose names start with `charts`. Each password is the user name followed by `-secret`:
 //!
 //! ```text
 //! kcat -b ADDR -X security.protocol=SASL_SSL -X ssl.ca.location=DIR/authorities.pem -X sasl.mechanism=SCRAM-SHA-256 \
@@ -27,7 +29,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     let (stop, stopped) = mpsc::channel();
     ctrlc::set_handler(move || {
-        // An error says that it has stopped.
+        // Sending fails only if `main` has already returned.
         let _ = stop.send(());
     })?;
 
@@ -58,7 +60,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let port = broker.port().tls(tls).sasl(Sasl::scram().and_plain()).listen(address)?;
     writeln!(std::io::stdout(), "listening {}", port.addr())?;
     stopped.recv()?;
-    // Requests under way are answered first. Who takes longer asks again, here or elsewhere.
+    // Give in-flight requests 5 s to finish. Clients retry the requests that take longer.
     let _ = port.close(Duration::from_secs(5));
     Ok(broker.close(Duration::from_secs(30))?)
 }

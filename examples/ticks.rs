@@ -1,13 +1,16 @@
-//! Ticks: four feeds of two venues send prices through a memory topic, and three kinds of readers follow them.
+//! Market data: four feeds from two venues send price ticks through a memory topic to three kinds of consumer.
 //!
 //! ```text
 //! cargo run --release --example ticks
 //! ```
-//! The group `pricing` has two members that share every tick, the group `risk` has one that sees them all and whose
-//! order must hold; both make the feeds wait where they are behind. The screen is slow, and lossy: it redraws now and
-//! then with what is still there, and is told how many ticks it missed. It ends after two seconds, and every figure
-//! that it prints is measured and held against the others.
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "it is a program")]
+//! - The group `pricing` has two members, and each tick goes to one of them.
+//! - The group `risk` has one member, which receives every tick and checks the order.
+//! - The screen is a slow, lossy consumer. It redraws periodically from the ticks that are still in the ring, and the
+//!   topic reports how many it missed.
+//!
+//! Both groups apply backpressure: the feeds block when a group lags by the ring's whole capacity. The screen never
+//! blocks them. After two seconds the example prints each thread's counts and checks that they agree.
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "examples print their results")]
 
 use std::process::ExitCode;
 use std::thread::{self, ScopedJoinHandle};
@@ -38,10 +41,10 @@ const SYMBOLS: [(&str, u32); 8] = [
 struct Tick {
     symbol: u8,
     venue: u8,
-    /// In cents.
+    /// Price in cents.
     price: u32,
     size: u32,
-    /// Counts the ticks of this symbol at this venue.
+    /// Sequence number of the tick, per symbol and venue.
     seq: u64,
 }
 
@@ -60,18 +63,18 @@ fn run() -> Result<()> {
     let ticks = broker
         .memory_topic::<Tick>("ticks")
         .capacity(CAPACITY)
-        .on_full(OnFull::Block) // the default: a group that is not lossy gets every tick
-        .close_after_producers() // so that readers come to an end by themselves
+        .on_full(OnFull::Block) // the default: producers block, so only lossy consumers can miss ticks
+        .close_after_producers() // consumers get `RecvError::Closed` after the last producer is dropped
         .create()?;
 
-    // All join before the first tick, so that each group sees all of them.
+    // The consumers join before the first tick is sent, so that no group starts late.
     let pricing = [ticks.group("pricing").join(), ticks.group("pricing").join()];
     let risk = ticks.group("risk").join();
     let screen = ticks.consumer_builder().lossy().join();
     let walks = (0..VENUES * FEEDS_PER_VENUE).map(Walk::new);
     let feeds: Vec<_> = walks.map(|walk| Ok((walk, ticks.producer()?))).collect::<Result<_>>()?;
     let places = grouped(ticks.capacity() as u64);
-    println!("{} feeds of {VENUES} venues, a ring of {places} ticks of {} bytes", feeds.len(), size_of::<Tick>());
+    println!("{} feeds from {VENUES} venues, a ring of {places} ticks of {} bytes", feeds.len(), size_of::<Tick>());
 
     let start = Instant::now();
     let outcome = thread::scope(|scope| -> Result<Outcome> {
@@ -97,34 +100,35 @@ fn run() -> Result<()> {
     Ok(())
 }
 
-/// Sends ticks until the time is up; what it has sent.
+/// Sends ticks for the duration `RUN` and returns their totals.
 fn feed(mut walk: Walk, mut producer: Producer<Tick>) -> Result<Tally> {
     let mut sent = Tally::default();
     let start = Instant::now();
     while start.elapsed() < RUN {
         for _ in 0..256 {
             let tick = walk.next();
-            producer.send(tick)?; // waits where a group that must see every tick is a whole ring behind
+            producer.send(tick)?; // blocks while a non-lossy group lags by the ring's whole capacity
             sent.add(&tick);
         }
     }
     Ok(sent)
 }
 
-/// Follows as a member of a group: volume and mean price of what this member gets.
+/// Runs one member of the group `pricing`: sums the volume and value of the ticks that it receives.
 fn price(mut member: Consumer<Tick>) -> Result<(Consumer<Tick>, Tally)> {
     let mut tally = Tally::default();
     loop {
-        // Lends a run of ticks where they lie.
+        // `poll` passes a run of ticks to the closure by reference, without copying them out of the ring.
         match member.poll(Duration::from_secs(1), |tick| tally.add(tick)) {
             Ok(_) => {}
             Err(RecvError::Closed) => return Ok((member, tally)),
-            Err(lagged) => return Err(lagged.into()), // it is not lossy: this would be a bug
+            Err(lagged) => return Err(lagged.into()), // only lossy consumers can miss ticks, so this would be a bug
         }
     }
 }
 
-/// Follows every tick: the range of each symbol, and that each venue's ticks come in their order, none left out.
+/// Runs the `risk` consumer: tracks each symbol's price range, and checks that each venue's ticks arrive in order and
+/// without gaps.
 fn watch(mut reader: Consumer<Tick>) -> Result<(Consumer<Tick>, Risk)> {
     let mut risk = Risk::default();
     loop {
@@ -136,13 +140,14 @@ fn watch(mut reader: Consumer<Tick>) -> Result<(Consumer<Tick>, Risk)> {
     }
 }
 
-/// Redraws now and then with what is still there, and counts what is not.
+/// Runs the lossy screen: periodically reads the ticks that are still in the ring, counts the missed ones and redraws.
 fn show(mut reader: Consumer<Tick>, ticks: &Topic<Tick>, start: Instant) -> Result<(Consumer<Tick>, Screen)> {
     let mut screen = Screen::default();
     loop {
         thread::sleep(REDRAW);
         let is_last = ticks.is_closed();
-        // A ring's worth and no more, for the feeds go on meanwhile; at last, all that is left.
+        // While the feeds are running, read at most one ring's worth, or the loop might never end. After they have
+        // stopped, read everything that is left.
         let most = if is_last { usize::MAX } else { CAPACITY };
         for tick in reader.iter().take(most) {
             screen.add(tick);
@@ -154,7 +159,7 @@ fn show(mut reader: Consumer<Tick>, ticks: &Topic<Tick>, start: Instant) -> Resu
     }
 }
 
-/// Prices of half the symbols at one venue, by a walk that is the same in every run.
+/// Deterministic random walk of the prices of half the symbols at one venue.
 struct Walk {
     venue: u8,
     first_symbol: u8,
@@ -177,7 +182,8 @@ impl Walk {
         }
     }
 
-    /// One symbol after the other; a price moves by a cent at most, and stays above a dollar.
+    /// Returns a tick for the next symbol in turn. The price moves by at most one cent and never falls below one
+    /// dollar.
     fn next(&mut self) -> Tick {
         // xorshift64
         self.random ^= self.random << 13;
@@ -193,7 +199,7 @@ impl Walk {
     }
 }
 
-/// What was traded of each symbol.
+/// Trade totals per symbol.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 struct Tally([Traded; SYMBOLS.len()]);
 
@@ -233,9 +239,9 @@ impl Tally {
 #[derive(Default)]
 struct Risk {
     tally: Tally,
-    /// The lowest and the highest price.
+    /// Lowest and highest price of each symbol.
     ranges: [Option<(u32, u32)>; SYMBOLS.len()],
-    /// The next number of each symbol at each venue.
+    /// Next expected sequence number, per venue and symbol.
     next: [[u64; SYMBOLS.len()]; VENUES],
     out_of_order: u64,
 }
@@ -260,7 +266,7 @@ struct Screen {
 }
 
 impl Screen {
-    /// A tick, or how many were missed before the next one.
+    /// Records a tick, or the number of ticks that were missed before the next one.
     fn add(&mut self, tick: std::result::Result<Tick, Lagged>) {
         match tick {
             Ok(tick) => {
@@ -278,7 +284,8 @@ impl Screen {
     }
 }
 
-/// What everybody has counted. The readers are still there: a group that has left is in no metrics.
+/// Results of all threads. The consumers are kept alive here, because the topic's metrics omit a group once its last
+/// member is dropped.
 struct Outcome {
     halfway: Metrics,
     feeds: Vec<Tally>,
@@ -299,7 +306,7 @@ impl Outcome {
         );
         for group in &halfway.groups {
             let name = group.name.as_deref().unwrap_or("screen");
-            println!("    {name:<12} {:>12} behind, {} missed", grouped(group.lag), grouped(group.dropped));
+            println!("    {name:<12} {:>12} lag, {} missed", grouped(group.lag), grouped(group.dropped));
         }
 
         let row = |name: &str, ticks: u64, missed: Option<u64>| {
@@ -321,7 +328,7 @@ impl Outcome {
         row("group risk", risk.1.tally.ticks(), Some(risk.0.missed()));
         row("screen", screen.1.shown, Some(screen.1.missed));
         let (blocked, all) = (at_end.blocked.as_secs_f64(), RUN.as_secs_f64() * feeds.len() as f64);
-        println!("  the feeds waited for room {blocked:.2} s of their {all:.0} s, all together");
+        println!("  backpressure blocked the feeds for {blocked:.2} s of their combined {all:.0} s");
 
         println!("\n  symbol      ticks   mean price       low      high    screen");
         for (symbol, (name, _)) in SYMBOLS.iter().enumerate() {
@@ -339,28 +346,28 @@ impl Outcome {
         }
     }
 
-    /// Holds all counts against each other.
+    /// Asserts that the counts of the feeds, the consumers and the topic's metrics agree.
     fn check(&self, at_end: &Metrics) {
         let sent = Tally::of_all(&self.feeds);
         let of_pricing = Tally::of_all(self.pricing.iter().map(|(_, tally)| tally));
         let (screen, shown) = (&self.screen.0, &self.screen.1);
-        assert_eq!(at_end.sent, sent.ticks(), "the topic counts what the feeds have sent");
-        assert_eq!(of_pricing, sent, "the members of `pricing` have shared every tick, each went to one");
-        assert_eq!(self.risk.1.tally, sent, "`risk` has seen every tick");
-        assert_eq!(self.risk.1.out_of_order, 0, "`risk` has seen each venue's ticks in their order");
-        assert_eq!(shown.missed, sent.ticks() - shown.shown, "the screen was told exactly what it did not see");
-        assert_eq!(shown.missed, screen.missed(), "its group has missed what it was told");
+        assert_eq!(at_end.sent, sent.ticks(), "the topic's sent count differs from the feeds' total");
+        assert_eq!(of_pricing, sent, "the group `pricing` did not receive each tick exactly once");
+        assert_eq!(self.risk.1.tally, sent, "the group `risk` did not receive every tick");
+        assert_eq!(self.risk.1.out_of_order, 0, "the group `risk` received ticks out of order");
+        assert_eq!(shown.missed, sent.ticks() - shown.shown, "the screen's missed count is not sent minus shown");
+        assert_eq!(shown.missed, screen.missed(), "`Consumer::missed` differs from the sum of the `Lagged` errors");
         for group in &at_end.groups {
             let is_screen = group.name.is_none();
-            assert_eq!(group.dropped, if is_screen { shown.missed } else { 0 }, "only the screen has missed any");
-            assert_eq!(group.lag, 0, "everybody has come to the end");
+            assert_eq!(group.dropped, if is_screen { shown.missed } else { 0 }, "wrong dropped count for a group");
+            assert_eq!(group.lag, 0, "a group did not read to the end of the topic");
         }
         assert_eq!((at_end.groups.len(), at_end.depth, at_end.producers), (3, 0, 0));
-        println!("\n  every tick is accounted for: seen by both groups, shown on the screen or missed there");
+        println!("\n  both groups received every tick, and the screen either showed it or counted it as missed");
     }
 }
 
-/// What a thread has come to; its panic goes on here.
+/// Joins a thread and returns its result. If the thread panicked, resumes the panic in the caller.
 fn joined<T>(handle: ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
     handle.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
@@ -369,7 +376,7 @@ fn dollars(cents: Option<u32>) -> String {
     cents.map_or_else(|| "-".into(), |cents| format!("{}.{:02}", cents / 100, cents % 100))
 }
 
-/// `20013` as `20,013`.
+/// Formats a number with thousands separators: `20013` becomes `20,013`.
 fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let groups: Vec<&str> = digits.as_bytes().rchunks(3).rev().filter_map(|group| str::from_utf8(group).ok()).collect();

@@ -1,11 +1,12 @@
-//! Worker pool: members of one group share 20,013 flights, while some join, some leave, and one hangs.
+//! Worker pool: the members of one consumer group share 20,013 flights while the group rebalances. Workers join late,
+//! one leaves early and one hangs.
 //!
 //! ```text
 //! cargo run --release --example worker_pool
 //! ```
-//! Each worker books what it has read only once its commit was taken. So at the end every flight is booked exactly
-//! once, whoever came and went, and that is checked.
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "it is a program")]
+//! A worker counts a batch as processed only after its offset commit succeeds. The group rejects commits from a member
+//! that has lost its partitions, so every flight is counted exactly once. The example checks this at the end.
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "examples print their results")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -19,9 +20,9 @@ use headwater::{Broker, Consumer, Event, Record, Start, TopicPartition};
 
 const FLIGHTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.csv");
 const PARTITIONS: u32 = 8;
-/// Whoever does not poll for this long is taken for dead.
+/// A member that does not poll within this time is removed from the group (Kafka's `max.poll.interval.ms`).
 const POLL_TIMEOUT: Duration = Duration::from_millis(400);
-/// What a batch of work takes.
+/// Simulated processing time of one batch.
 const WORK: Duration = Duration::from_millis(4);
 
 fn main() -> ExitCode {
@@ -40,7 +41,7 @@ fn run() -> Result<(), Box<dyn Error>> {
     let csv = std::fs::read_to_string(FLIGHTS).map_err(|error| format!("cannot read {FLIGHTS}: {error}"))?;
     let lines: Vec<&str> = csv.lines().skip(1).collect();
     let mut producer = flights.producer()?;
-    // Keyed by aircraft: the flights of one stay in order.
+    // The key is the aircraft's tail number, so each aircraft's flights stay in order.
     let tail = |line: &'_ str| line.split(',').nth(11).unwrap_or("NA").to_owned();
     for some in lines.chunks(1_000) {
         let keys: Vec<String> = some.iter().map(|line| tail(line)).collect();
@@ -65,29 +66,29 @@ fn run() -> Result<(), Box<dyn Error>> {
             scope.spawn(|| pool.work("dora", 0.3, Manner::Stays)),
         ];
         let ended: Result<Vec<()>, String> =
-            workers.into_iter().map(|worker| worker.join().expect("a worker")).collect();
+            workers.into_iter().map(|worker| worker.join().expect("a worker panicked")).collect();
         ended.map(|_| ())
     })?;
 
-    let books = pool.books.into_inner().expect("nobody panicked");
+    let books = pool.books.into_inner().expect("the results lock is poisoned");
     for (worker, flights) in &books.by_worker {
-        println!("  {worker:<6} booked {flights:>6}");
+        println!("  {worker:<6} processed {flights:>6}");
     }
     let booked: u64 = books.by_worker.values().sum();
-    println!("  total  booked {booked:>6} of {}, none twice, none left out", pool.total);
-    assert_eq!(books.seen.len() as u64, pool.total, "flights were left out");
-    assert_eq!(booked, pool.total, "flights were booked twice");
-    // On a machine that is busy elsewhere another one may have been late, too.
-    assert!(books.refused > 0, "the worker that hung was not refused");
+    println!("  total  processed {booked:>6} of {}, no duplicates, none missing", pool.total);
+    assert_eq!(books.seen.len() as u64, pool.total, "some flights were not processed");
+    assert_eq!(booked, pool.total, "some flights were processed twice");
+    // On a busy machine other workers may time out too, so there can be more than one rejected commit.
+    assert!(books.refused > 0, "the hung worker's commit was not rejected");
     Ok(())
 }
 
-/// How a worker behaves.
+/// The scripted behaviour of a worker.
 enum Manner {
     Stays,
-    /// Once this part of all flights is booked.
+    /// Leaves the group once this fraction of all flights has been processed.
     LeavesAt(f64),
-    /// Does not come back from one batch before the group has given it up.
+    /// Hangs on its first batch for long enough to be removed from the group.
     HangsOnce,
 }
 
@@ -99,7 +100,7 @@ struct Pool {
     began: Instant,
 }
 
-/// Who has booked what.
+/// The flights processed so far, the count per worker, and the number of rejected commits.
 #[derive(Default)]
 struct Books {
     seen: BTreeSet<(u32, u64)>,
@@ -108,7 +109,7 @@ struct Books {
 }
 
 impl Pool {
-    /// A worker's life, once the others have booked `part` of the flights.
+    /// Runs one worker. The worker joins the group once the fraction `part` of all flights has been processed.
     fn work(&self, name: &'static str, part: f64, manner: Manner) -> Result<(), String> {
         while self.progress() < part {
             thread::sleep(Duration::from_millis(1));
@@ -132,7 +133,7 @@ impl Pool {
                     let flights: Vec<(u32, u64)> =
                         batch.iter().map(|record| (record.partition(), record.offset())).collect();
                     if std::mem::take(&mut hangs) {
-                        self.say(name, &format!("hangs, with {} flights in hand", flights.len()));
+                        self.say(name, &format!("hangs while holding {} flights", flights.len()));
                         thread::sleep(4 * POLL_TIMEOUT);
                     }
                     thread::sleep(WORK);
@@ -142,13 +143,13 @@ impl Pool {
                     }
                 }
                 Some(Event::Assigned(partitions)) => {
-                    self.say(name, &format!("gets {}", numbers(partitions.iter().map(|(partition, _)| partition))));
+                    self.say(name, &format!("is assigned {}", numbers(partitions.iter().map(|(partition, _)| partition))));
                 }
-                // Everything was committed or refused by now: dropping it hands the partitions over.
+                // No batch is pending at this point. Dropping `revoked` releases the partitions to other members.
                 Some(Event::Revoked(revoked)) => {
                     self.say(
                         name,
-                        &format!("gives up {}", numbers(revoked.positions().map(|(partition, _)| partition))),
+                        &format!("releases {}", numbers(revoked.positions().map(|(partition, _)| partition))),
                     );
                 }
                 Some(Event::Lost(partitions)) => self.say(name, &format!("has lost {}", numbers(partitions.iter()))),
@@ -159,21 +160,21 @@ impl Pool {
     }
 
     fn book(&self, name: &'static str, flights: &[(u32, u64)]) {
-        let mut books = self.books.lock().expect("nobody panicked");
+        let mut books = self.books.lock().expect("the results lock is poisoned");
         books.seen.extend(flights);
         *books.by_worker.entry(name).or_default() += flights.len() as u64;
-        // Relaxed: a number for people and for when to stop.
+        // Relaxed: the counter is only used to show progress and to decide when to start and stop.
         self.booked.fetch_add(flights.len() as u64, Ordering::Relaxed);
     }
 
     fn refused(&self, name: &str, error: &headwater::Error) {
-        self.say(name, &format!("is refused: {error}"));
-        self.books.lock().expect("nobody panicked").refused += 1;
+        self.say(name, &format!("cannot commit: {error}"));
+        self.books.lock().expect("the results lock is poisoned").refused += 1;
     }
 
-    /// Which part of the flights is booked.
+    /// Returns the fraction of all flights that has been processed.
     fn progress(&self) -> f64 {
-        // Relaxed: as above.
+        // Relaxed: the counter publishes no other data.
         self.booked.load(Ordering::Relaxed) as f64 / self.total as f64
     }
 

@@ -1,7 +1,9 @@
-//! Runs every target on a fixed number of inputs, the same each time: `short [SEED]`. `short TARGET FILE` runs one input.
+//! Deterministic smoke test of the fuzz targets. `short [SEED]` runs every target on a fixed number of seeded inputs,
+//! and `short TARGET FILE` runs one target on one input.
 //!
-//! The inputs are random bytes, most of them small, for the targets take theirs as instructions. There is no guide:
-//! what is rare is for libFuzzer to find. Memory is counted while each input runs.
+//! The inputs are random bytes. Many of the bytes have small values, because the targets interpret their input as
+//! instructions. There is no coverage guidance, so rare paths are left to libFuzzer. Peak memory and run time are
+//! checked after each input.
 
 use std::panic::catch_unwind;
 use std::process::ExitCode;
@@ -13,38 +15,39 @@ use headwater::fuzzing::{TARGETS, Target};
 #[global_allocator]
 static MEMORY: Cap<std::alloc::System> = Cap::new(std::alloc::System, usize::MAX);
 
-/// What an input of a few hundred bytes may take: a batch may come to 64 MiB, in a buffer that grew by doubling.
+/// Limit on peak memory. A small input may expand to a 64 MiB batch, in a buffer that grows by doubling.
 const MEMORY_MAX: usize = 400 << 20;
-/// Far beyond what any input takes, also on a machine with much else to do.
+/// Time limit for one input. Far more than any input needs, even on a busy machine.
 const TIME_MAX: Duration = Duration::from_secs(20);
 const INPUT_MAX: u64 = 400;
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     if let [name, path] = &arguments[..] {
-        let target = TARGETS.iter().find(|(known, _)| known == name).expect("there is such a target");
-        let input = std::fs::read(path).expect("the input can be read");
+        let target = TARGETS.iter().find(|(known, _)| known == name).expect("unknown fuzz target");
+        let input = std::fs::read(path).expect("cannot read the input file");
         return if holds(*target, &input) { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
-    let seed = arguments.first().map_or(1, |seed| seed.parse().expect("a seed is a number"));
+    let seed = arguments.first().map_or(1, |seed| seed.parse().expect("the seed must be a number"));
     for (target, count) in TARGETS.into_iter().zip([100_000, 10_000, 20_000, 20_000]) {
         let since = Instant::now();
         for number in 0..count {
             let input = input(seed, number);
             if !holds(target, &input) {
                 let path = std::env::temp_dir().join(format!("headwater-{}-{seed}-{number}", target.0));
-                std::fs::write(&path, &input).expect("the input can be kept");
-                println!("{}: input {number} of seed {seed} is kept as {}", target.0, path.display());
+                std::fs::write(&path, &input).expect("cannot save the failing input");
+                println!("{}: input {number} of seed {seed} failed; saved to {}", target.0, path.display());
                 return ExitCode::FAILURE;
             }
         }
         println!("{}: {count} inputs of seed {seed} in {:.1?}", target.0, since.elapsed());
     }
-    println!("at most {} MiB of memory", MEMORY.max_allocated() >> 20);
+    println!("peak memory: {} MiB", MEMORY.max_allocated() >> 20);
     ExitCode::SUCCESS
 }
 
-/// Whether a target does with an input what it should, within bounds; if not, it has said why.
+/// Runs a target on one input, and returns whether it finished without a panic and within the memory and time limits.
+/// Prints the reason for a failure.
 fn holds((name, target): Target, input: &[u8]) -> bool {
     let since = Instant::now();
     let is_well = catch_unwind(|| target(input)).is_ok();
