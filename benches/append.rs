@@ -1,21 +1,20 @@
-//! Records a second into the page cache (`Acks::Appended`): 100 B and 1 KiB, from 1, 2 and 4 producers, by each of the
-//! three ways to send.
+//! Append throughput without fsync (`Acks::Appended`): records of 100 B and 1 KiB from 1, 2 and 4 producers, with
+//! `send`, `send_nowait` and `send_batch`.
 //!
 //! ```text
 //! cargo bench --bench append
 //! ```
 //! # Method
-//! - One log per row, with one partition and the default settings, on the disk that `HEADWATER_BENCH_DIR` or Cargo's
-//!   target directory is on.
-//! - A sample is the time from before the producers' threads start until all have ended: 240,000 records of 100 B or
-//!   64,000 of 1 KiB in all, so that starting threads does not count. 20 samples after one that does not count.
-//! - `send` returns when the record is in the log. `send_nowait` returns before; a sample ends when `flush` has
-//!   returned in every thread. `send_batch` appends 100 records at a time.
-//! - The thread that syncs behind the producers every 32 MiB, and the rolling of 64 MiB segments, are within the time.
-//! - In the end the log must hold as many records as were sent.
+//! - Each row uses a new topic with one partition and default settings, under `HEADWATER_BENCH_DIR` or Cargo's target
+//!   directory.
+//! - A sample runs from before the producer threads start until all have finished. It covers 240,000 records of 100 B
+//!   or 64,000 of 1 KiB in total, enough to make thread startup negligible. There are 20 samples after one warm-up.
+//! - `send` returns once the record is in the log. `send_nowait` returns earlier, so its sample ends when `flush` has
+//!   returned in every thread. `send_batch` appends 100 records per call.
+//! - The time includes the background fsync every 32 MiB and the rolling of 64 MiB segments.
+//! - At the end, the log must contain as many records as were sent.
 //!
-//! Items are records, bytes are those of the values. Look at the median; the fastest is what the machine can do when
-//! nothing else happens.
+//! Items are records, and bytes are value bytes. Use the median; the fastest sample shows an undisturbed machine.
 
 use std::cell::Cell;
 use std::fmt;
@@ -34,11 +33,11 @@ fn main() {
     divan::main();
 }
 
-/// One row: how large the records are, and how many threads send them.
+/// Parameters of one row: the record size and the number of producer threads.
 #[derive(Clone, Copy)]
 struct Shape {
     record_bytes: usize,
-    /// Of all producers together, in one sample.
+    /// Records per sample, summed over all producers.
     records: usize,
     producers: usize,
 }
@@ -53,14 +52,14 @@ const fn large(producers: usize) -> Shape {
     Shape { record_bytes: 1024, records: 64_000, producers }
 }
 
-/// Records per call of `send_batch`; divides every producer's share of every shape.
+/// Records per `send_batch` call. Must divide each producer's share of every shape.
 const BATCH: usize = 100;
 
 #[divan::bench(args = SHAPES, sample_count = 20, sample_size = 1)]
 fn send(bencher: Bencher, shape: Shape) {
     measure(bencher, shape, |producer, value, records| {
         for _ in 0..records {
-            producer.send(Record::new(value)).expect("the disk has room");
+            producer.send(Record::new(value)).expect("send failed");
         }
     });
 }
@@ -69,9 +68,9 @@ fn send(bencher: Bencher, shape: Shape) {
 fn send_nowait(bencher: Bencher, shape: Shape) {
     measure(bencher, shape, |producer, value, records| {
         for _ in 0..records {
-            drop(producer.send_nowait(Record::new(value)).expect("the disk has room"));
+            drop(producer.send_nowait(Record::new(value)).expect("send failed"));
         }
-        producer.flush().expect("every batch was appended");
+        producer.flush().expect("flush failed");
     });
 }
 
@@ -80,7 +79,7 @@ fn send_batch(bencher: Bencher, shape: Shape) {
     measure(bencher, shape, |producer, value, records| {
         let batch = vec![Record::new(value); BATCH];
         for _ in 0..records / BATCH {
-            producer.send_batch(&batch).expect("the disk has room");
+            producer.send_batch(&batch).expect("send failed");
         }
     });
 }
@@ -104,8 +103,8 @@ fn measure(bencher: Bencher, shape: Shape, produce: impl Fn(&mut Producer, &[u8]
         .counter(ItemsCount::new(shape.records))
         .counter(BytesCount::new(shape.records * shape.record_bytes))
         .bench_local(round);
-    let appended = log.topic.offsets(0).expect("a topic has a partition").end;
-    assert_eq!(appended, rounds.get() * shape.records as u64, "records in the log, and records sent");
+    let appended = log.topic.offsets(0).expect("cannot read the offsets of partition 0").end;
+    assert_eq!(appended, rounds.get() * shape.records as u64, "the log does not contain every sent record");
 }
 
 impl fmt::Display for Shape {

@@ -1,20 +1,20 @@
-//! What a commit costs: in the page cache, on the disk alone, and on the disk with three other groups.
+//! Cost of an offset commit, with and without fsync, for 1, 4 and 16 concurrent groups.
 //!
 //! ```text
 //! cargo bench --bench commit
 //! ```
 //! # Method
-//! - One broker per row, on the disk that `HEADWATER_BENCH_DIR` or Cargo's target directory is on, with one topic of one
-//!   partition that holds 10,000 records of 100 B. They are on the disk: no commit waits for them.
-//! - Each group has one member and each member a thread. A round is a poll of one record and a commit of it; behind the
-//!   last record the member seeks to the first.
-//! - A sample is the time from before the threads start until all have ended: 20,000 rounds in all in the page cache,
-//!   1,000 on the disk, so that starting threads does not count. 20 samples after one that does not count.
-//! - `poll` is the same without the commit: what is to be taken off.
-//! - The log of offsets is written anew whenever it has 4,096 records more than it needs: within the time, about five
-//!   times a sample in the page cache.
+//! - Each row uses a new broker under `HEADWATER_BENCH_DIR` or Cargo's target directory. Its one partition holds 10,000
+//!   records of 100 B. They are fsynced beforehand, so no commit has to wait for them.
+//! - Each group has one member, on its own thread. A round polls one record and commits it. After the last record, the
+//!   member seeks back to the first.
+//! - A sample runs from before the threads start until all have finished. It covers 20,000 rounds in total without
+//!   fsync or 1,000 with fsync, enough to make thread startup negligible. There are 20 samples after one warm-up.
+//! - The `poll` row only polls. Subtract it from the other rows to get the cost of the commit alone.
+//! - The offsets log is rewritten whenever it has 4,096 obsolete records. The time includes these rewrites, about five
+//!   per sample without fsync.
 //!
-//! Items are commits. Look at the median.
+//! Items are commits. Use the median.
 
 use std::fmt;
 use std::thread;
@@ -30,7 +30,7 @@ use crate::log::{open, scratch_dir};
 
 #[path = "common/fill.rs"]
 mod fill;
-#[allow(dead_code, reason = "the broker is needed here, and `ScratchLog` keeps it to itself")]
+#[allow(dead_code, reason = "this benchmark uses only part of the shared module")]
 #[path = "common/log.rs"]
 mod log;
 
@@ -40,7 +40,8 @@ fn main() {
 
 const RECORDS: usize = 10_000;
 
-/// One row: how many groups commit, and when a commit counts as done; `None`: they only poll.
+/// Parameters of one row: the number of groups and the durability of their commits. With `acks: None` the groups poll
+/// without committing.
 #[derive(Clone, Copy)]
 struct Shape {
     groups: usize,
@@ -57,7 +58,7 @@ const SHAPES: [Shape; 6] = [
 ];
 
 impl Shape {
-    /// Of all groups together.
+    /// Returns the number of rounds per sample, summed over all groups.
     fn rounds(self) -> usize {
         if self.acks == Some(Acks::Synced) { 1_000 } else { 20_000 }
     }
@@ -89,7 +90,7 @@ fn commit(bencher: Bencher, shape: Shape) {
     bencher.counter(ItemsCount::new(rounds * shape.groups)).bench_local(round);
 }
 
-/// A broker with something to read. The fields are dropped in this order: the directory goes last.
+/// A broker with a filled topic. Fields drop in declaration order, so the directory is removed last.
 struct Bench {
     shape: Shape,
     partition: TopicPartition,
@@ -102,8 +103,12 @@ impl Bench {
         let dir = scratch_dir();
         let (broker, topic) = open(dir.path());
         Fill { record_bytes: 100, batch: 100, bytes: 100 * RECORDS }.append(&topic);
-        // A lone synced commit finds everything before it on the disk.
-        topic.producer().expect("the broker is open").send(headwater::Record::new("synced")).expect("sent");
+        // A synced send flushes the whole topic, so that no commit has to.
+        topic
+            .producer()
+            .expect("cannot create a producer")
+            .send(headwater::Record::new("synced"))
+            .expect("send failed");
         let partition = TopicPartition { topic: topic.name().clone(), partition: 0 };
         Self { shape, partition, broker, _dir: dir }
     }
@@ -112,18 +117,18 @@ impl Bench {
         let member = |number: usize| {
             let builder = self.broker.consumer(&format!("group-{number}"), Start::Earliest);
             let builder = builder.topics([self.partition.topic.as_str()]).max_poll_records(1);
-            builder.commit_acks(self.shape.acks.unwrap_or_default()).build().expect("joined")
+            builder.commit_acks(self.shape.acks.unwrap_or_default()).build().expect("cannot join the group")
         };
         (0..self.shape.groups).map(member).collect()
     }
 
     fn round(&self, member: &mut Consumer) {
         if member.position(&self.partition) == Some(RECORDS as u64) {
-            member.seek(&self.partition, 0).expect("it is in the log");
+            member.seek(&self.partition, 0).expect("cannot seek to offset 0");
         }
-        let batch = member.poll(Duration::ZERO).expect("readable").expect("there is a record");
+        let batch = member.poll(Duration::ZERO).expect("poll failed").expect("poll returned no record");
         if self.shape.acks.is_some() {
-            batch.commit().expect("committed");
+            batch.commit().expect("commit failed");
         }
     }
 }

@@ -1,22 +1,23 @@
-//! Compaction: how fast one core goes through its input, and what a producer beside it notices.
+//! Compaction throughput on one core, and its effect on the latency of a concurrent producer.
 //!
 //! ```text
-//! cargo bench --bench compaction                  all of it
-//! cargo bench --bench compaction -- producer      the second table alone
+//! cargo bench --bench compaction                  both tables
+//! cargo bench --bench compaction -- producer      only the producer latency
 //! ```
 //! # Method
-//! - A topic with the default segments (64 MiB) is filled with 768 MiB of records with a key, in batches of 100, by
-//!   random draws from so many keys that the given part of the records stays; then it is synced. Values of 100 B and of
-//!   1 KiB; 10 % and 50 % stay. *Input* is what the files of the segments took that were written anew.
-//! - `Broker::housekeep` compacts it all in this thread, from a page cache that has the input, as it mostly has what was
-//!   written lately. It reads everything twice, once to learn the last offset of each key and once to write what stays,
-//!   checks every checksum both times, and syncs what it has written.
-//! - Then the like once more, with a producer beside it that sends records of 100 B to the same partition by a schedule,
-//!   20,000 a second, `Acks::Appended`, and sleeps in between; the time of a record begins when it was *due* (see
-//!   `tail`). Before that the producer alone, for 3 s, and as long beside a thread that does nothing but keep a core
-//!   busy: what compaction costs by what it does to the log is what it costs more than that. Three times over.
-//! - The last column is the call alone, from `send` to its return. What a record is late without that being late was
-//!   the machine's: another thread had the core, or another machine did.
+//! - A topic with default 64 MiB segments is filled with 768 MiB of keyed records in batches of 100, then fsynced. Keys
+//!   are drawn at random from a set whose size is 10 % or 50 % of the record count, so at most that share of the
+//!   records survives. Values are 100 B or 1 KiB. *Input* is the size of the segment files that were rewritten.
+//! - `Broker::housekeep` compacts the topic on the calling thread. The input is in the page cache, as recently written
+//!   data usually is. Compaction reads it twice, first to find each key's last offset and then to write the surviving
+//!   records. It verifies every checksum in both passes, and fsyncs its output.
+//! - For the second table, a producer sends 20,000 records of 100 B per second to the same partition with
+//!   `Acks::Appended`, and sleeps between sends. Latency is measured from each record's *scheduled* time (see the
+//!   `tail` benchmark).
+//! - The producer runs alone for 3 s, then for 3 s next to a thread that only keeps a core busy, then during
+//!   compaction. The difference between the last two is the cost of contention in the log. There are three rounds.
+//! - The last column times only the `send` call. Any further latency is scheduling delay: another thread or another
+//!   virtual machine had the core.
 #![allow(clippy::print_stdout)]
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,26 +29,26 @@ use headwater::{Acks, Broker, CleanupPolicy, Housekept, Record, Topic, TopicConf
 use crate::log::{producer, scratch_dir, value};
 
 #[path = "common/log.rs"]
-#[allow(dead_code, reason = "a part of it is enough here")]
+#[allow(dead_code, reason = "this benchmark uses only part of the shared module")]
 mod log;
 
 const BATCH: usize = 100;
 const PER_SECOND: u32 = 20_000;
 
-/// How much is done.
+/// The size of a run.
 #[derive(Clone, Copy)]
 struct Scale {
-    /// Of values and keys that are sent.
+    /// Total size of the keys and values to send.
     bytes: u64,
     segment_bytes: u64,
-    /// How long the producer sends without compaction.
+    /// Duration of each baseline measurement, in which the producer runs without compaction.
     alone: Duration,
-    /// How often compaction and a producer are beside each other.
+    /// Number of rounds of the producer latency measurement.
     rounds: usize,
 }
 
 const FULL: Scale = Scale { bytes: 768 << 20, segment_bytes: 64 << 20, alone: Duration::from_secs(3), rounds: 3 };
-/// Without `--bench`, which `cargo bench` passes: only to see that it runs.
+/// Smoke-test scale, used without the `--bench` flag that `cargo bench` passes.
 const TRY: Scale = Scale { bytes: 4 << 20, segment_bytes: 1 << 20, alone: Duration::from_millis(100), rounds: 1 };
 
 fn main() {
@@ -56,7 +57,7 @@ fn main() {
         throughput(scale);
     }
     println!(
-        "{:<28} {:>9} {:>9} {:>9} {:>9} {:>9} {:>10}   µs from due to appended",
+        "{:<28} {:>9} {:>9} {:>9} {:>9} {:>9} {:>10}   µs from scheduled to appended",
         "producer", "records", "p50", "p99", "p99.9", "max", "call p99.9"
     );
     for _ in 0..scale.rounds {
@@ -70,7 +71,7 @@ fn throughput(scale: Scale) {
         let dir = scratch_dir();
         let (broker, topic) = filled(dir.path(), scale, value_bytes, stays_percent);
         let started = Instant::now();
-        let kept = broker.housekeep().expect("the disk takes it");
+        let kept = broker.housekeep().expect("housekeeping failed");
         tell(&format!("{value_bytes} B, {stays_percent} % stay"), &topic, kept, started.elapsed());
     }
     println!();
@@ -84,23 +85,24 @@ fn beside_a_producer(scale: Scale) {
     print("beside one who counts", &beside_one_who_counts(&topic, scale.alone));
     let is_done = AtomicBool::new(false);
     let (kept, sent) = thread::scope(|scope| {
-        // Acquire: pairs with the Release below.
+        // Acquire: pairs with the Release store that follows `housekeep`.
         let sending = scope.spawn(|| send(&topic, || !is_done.load(Ordering::Acquire)));
-        let kept = broker.housekeep().expect("the disk takes it");
-        // Release: pairs with the Acquire above.
+        let kept = broker.housekeep().expect("housekeeping failed");
+        // Release: pairs with the Acquire load in the producer thread.
         is_done.store(true, Ordering::Release);
-        (kept, sending.join().expect("the producer has sent"))
+        (kept, sending.join().expect("the producer thread panicked"))
     });
     assert!(kept.segments_compacted > 0, "nothing was compacted: {kept:?}");
     print("beside compaction", &sent);
 }
 
-/// What a core less, and nothing else, costs the producer: the other thread gives way as compaction does.
+/// Measures the producer next to a CPU-bound thread, which isolates the cost of losing a core. That thread yields
+/// regularly, as compaction does.
 fn beside_one_who_counts(topic: &Topic, how_long: Duration) -> Vec<Sent> {
     let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {
-            // Acquire: pairs with the Release below.
+            // Acquire: pairs with the Release store after the measurement.
             while !is_done.load(Ordering::Acquire) {
                 (0..20_000_u64).for_each(|number| _ = std::hint::black_box(number));
                 thread::yield_now();
@@ -108,20 +110,21 @@ fn beside_one_who_counts(topic: &Topic, how_long: Duration) -> Vec<Sent> {
         });
         let until = Instant::now() + how_long;
         let sent = send(topic, || Instant::now() < until);
-        // Release: pairs with the Acquire above.
+        // Release: pairs with the Acquire load in the busy thread.
         is_done.store(true, Ordering::Release);
         sent
     })
 }
 
-/// A topic with so many bytes in it, of which the given part of the records has a key that does not come again.
+/// Creates a compacted topic and fills it with `scale.bytes` of records. The number of possible keys is `stays_percent`
+/// of the number of records.
 fn filled(dir: &std::path::Path, scale: Scale, value_bytes: usize, stays_percent: u64) -> (Broker, Topic) {
     let broker = Broker::builder().data_dir(dir).housekeeping_interval(Duration::from_secs(3_600)).open();
-    let broker = broker.expect("the directory is ours");
+    let broker = broker.expect("cannot open the broker");
     let mut config = TopicConfig::default();
     (config.cleanup_policy, config.min_dirty_percent) = (CleanupPolicy::Compact, 0);
     (config.segment_bytes, config.max_message_bytes) = (scale.segment_bytes, 200_000);
-    let topic = broker.topic("log").config(config).create().expect("a new topic");
+    let topic = broker.topic("log").config(config).create().expect("cannot create the topic");
     let mut producer = producer(&topic, Acks::Appended);
     let value = value(value_bytes);
     let records = scale.bytes / (value_bytes as u64 + 20);
@@ -135,10 +138,10 @@ fn filled(dir: &std::path::Path, scale: Scale, value_bytes: usize, stays_percent
             })
             .collect();
         let batch: Vec<_> = drawn.iter().map(|key| Record::new(&value).key(key.as_bytes())).collect();
-        producer.send_batch(&batch).expect("the disk has room");
+        producer.send_batch(&batch).expect("send failed");
     }
     drop(producer);
-    topic.producer().expect("the broker is open").send(Record::new("synced").key(b"last")).expect("the disk has room");
+    topic.producer().expect("cannot create a producer").send(Record::new("synced").key(b"last")).expect("send failed");
     (broker, topic)
 }
 
@@ -155,14 +158,14 @@ fn tell(name: &str, topic: &Topic, kept: Housekept, took: Duration) {
     );
 }
 
-/// How long a record took.
+/// Latency of one send, measured from its scheduled time and from the start of the call.
 #[derive(Clone, Copy)]
 struct Sent {
     since_due: Duration,
     call: Duration,
 }
 
-/// Sends by the schedule for as long as `goes_on` says so, and once at least.
+/// Sends records at a fixed rate while `goes_on` returns true, and at least one record.
 fn send(topic: &Topic, goes_on: impl Fn() -> bool) -> Vec<Sent> {
     let value = value(100);
     let mut producer = producer(topic, Acks::Appended);
@@ -170,10 +173,11 @@ fn send(topic: &Topic, goes_on: impl Fn() -> bool) -> Vec<Sent> {
     let mut sent = Vec::new();
     while goes_on() || sent.is_empty() {
         let due = base + period * sent.len() as u32;
-        // Who waited by yielding would keep a core busy, and others would get theirs from that.
+        // Sleep instead of yielding. A yielding producer would look CPU-bound, and the scheduler would preempt it for
+        // other threads.
         thread::sleep(due.saturating_duration_since(Instant::now()));
         let called = Instant::now();
-        producer.send(Record::new(&value).key(b"beside")).expect("the disk has room");
+        producer.send(Record::new(&value).key(b"beside")).expect("send failed");
         sent.push(Sent { since_due: due.elapsed(), call: called.elapsed() });
     }
     sent

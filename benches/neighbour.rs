@@ -1,18 +1,18 @@
-//! What a producer that sends as fast as it can costs its neighbours on the same broker, with a quota on it and without.
+//! Noisy neighbour: the effect of a flooding producer on the latency of other clients, with and without a quota.
 //!
 //! ```text
 //! cargo bench --features cli --bench neighbour
 //! ```
 //! # Method
-//! - The *victims* send a record of 100 B to a topic of their own and read it back, 200 times a second each, for 4 s at a
-//!   time; the time of a record begins when it was *due* and ends when it was read. They sleep in between, as somebody
-//!   does who has little to say. Two come over the Kafka port, two are in the broker's process; one of each waits for
-//!   the page cache (`acks=1`), the other for the disk (`acks=all`). All four at once.
-//! - The *neighbour* has a connection to the Kafka port, and four requests of 1 MB on their way all the time. With the
-//!   quota its client id may produce 20 MB/s; that of a second, which whoever was idle may have at once, is used up
-//!   before the clock starts.
-//! - All is on this machine and in this process: the neighbour's own work takes a core, which on two cores is half of it.
-//! - Alone, beside it with the quota, beside it without; three times over. The last table has the medians.
+//! - Each *victim* sends a record of 100 B to its own topic and reads it back, 200 times per second for 4 s, and sleeps
+//!   in between. Latency runs from the record's *scheduled* time until it has been read.
+//! - Four victims run at once. Two use the Kafka listener and two run in the broker's process. One of each pair uses
+//!   `acks=1` (page cache), the other `acks=all` (fsync).
+//! - The *neighbour* keeps four 1 MB produce requests in flight on one Kafka connection. Its quota, if it has one, is
+//!   20 MB/s per client ID. The one-second burst allowance is used up before the measurement starts.
+//! - Everything runs in one process. The neighbour's own work takes a core, which is half of a two-core machine.
+//! - Each of three rounds measures the victims alone, with a throttled neighbour and with an unthrottled one. The last
+//!   table shows the medians.
 #![allow(clippy::print_stdout)]
 
 use std::fmt;
@@ -31,7 +31,7 @@ use headwater::{
 use crate::log::{producer, scratch_dir, value};
 
 #[path = "common/log.rs"]
-#[allow(dead_code, reason = "a part of it is enough here")]
+#[allow(dead_code, reason = "this benchmark uses only part of the shared module")]
 mod log;
 
 const PERIOD: Duration = Duration::from_millis(5);
@@ -39,7 +39,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const QUOTA: u64 = 20_000_000;
 const IN_FLIGHT: usize = 4;
 
-/// How long each measurement takes, and how often all are taken.
+/// The duration of each measurement and the number of rounds.
 #[derive(Clone, Copy)]
 struct Scale {
     time: Duration,
@@ -47,10 +47,10 @@ struct Scale {
 }
 
 const FULL: Scale = Scale { time: Duration::from_secs(4), rounds: 3 };
-/// Without `--bench`, which `cargo bench` passes: only to see that it runs.
+/// Smoke-test scale, used without the `--bench` flag that `cargo bench` passes.
 const TRY: Scale = Scale { time: Duration::from_millis(200), rounds: 1 };
 
-/// Who is disturbed.
+/// A low-rate client whose latency is measured.
 #[derive(Clone, Copy)]
 struct Victim {
     comes_by_port: bool,
@@ -76,13 +76,13 @@ const NEIGHBOURS: [Neighbour; 3] = [Neighbour::Nobody, Neighbour::WithQuota, Nei
 fn main() {
     let scale = if std::env::args().any(|word| word == "--bench") { FULL } else { TRY };
     let dir = scratch_dir();
-    let broker = Broker::open(dir.path()).expect("the directory is ours");
-    let port = broker.listen("127.0.0.1:0").expect("a free port");
+    let broker = Broker::open(dir.path()).expect("cannot open the broker");
+    let port = broker.listen("127.0.0.1:0").expect("cannot start the listener");
     let address = port.addr();
-    let topics = VICTIMS.map(|victim| broker.topic(victim.topic()).create().expect("a new topic"));
-    let blasted = broker.topic("blasted").create().expect("a new topic");
+    let topics = VICTIMS.map(|victim| broker.topic(victim.topic()).create().expect("cannot create the topic"));
+    let blasted = broker.topic("blasted").create().expect("cannot create the topic");
 
-    println!("{:<28} {:<20} {:>8} {:>8} {:>8}   µs from due to read", "victim", "neighbour", "p50", "p99", "max");
+    println!("{:<28} {:<20} {:>8} {:>8} {:>8}   µs from scheduled to read", "victim", "neighbour", "p50", "p99", "max");
     let mut p99s: [[Vec<u128>; VICTIMS.len()]; NEIGHBOURS.len()] = Default::default();
     for _ in 0..scale.rounds {
         for (neighbour, p99s) in NEIGHBOURS.into_iter().zip(&mut p99s) {
@@ -99,7 +99,7 @@ fn main() {
             }
         }
     }
-    assert!(blasted.offsets(0).is_ok_and(|held| held.end > 1000), "the neighbour has sent nothing");
+    assert!(blasted.offsets(0).is_ok_and(|held| held.end > 1000), "the neighbour sent no more than its first batch");
 
     println!("\n{:<28} {:>8} {:>12} {:>6} {:>12} {:>6}", "p99, medians", "alone", "with quota", "×", "without", "×");
     for (at, victim) in VICTIMS.iter().enumerate() {
@@ -114,7 +114,8 @@ fn main() {
     }
 }
 
-/// Measures beside a neighbour. What that has sent meanwhile comes too, in bytes a second.
+/// Runs `measure` while the given kind of neighbour is active. Returns the result and the neighbour's throughput in
+/// bytes per second.
 fn beside<T>(
     broker: &Broker,
     address: SocketAddr,
@@ -125,7 +126,7 @@ fn beside<T>(
         return (measure(), None);
     }
     let quota = Quota { produce_bytes: (neighbour == Neighbour::WithQuota).then_some(QUOTA), ..Quota::default() };
-    broker.quotas().set(QuotaEntity::Client(Some(NAME.into())), quota).expect("the disk takes it");
+    broker.quotas().set(QuotaEntity::Client(Some(NAME.into())), quota).expect("cannot set the quota");
     let is_over = AtomicBool::new(false);
     thread::scope(|scope| {
         let blasting = scope.spawn(|| blast(address, &is_over));
@@ -133,12 +134,12 @@ fn beside<T>(
         let measured = measure();
         // Release: pairs with the Acquire in `blast`.
         is_over.store(true, Ordering::Release);
-        let rate = blasting.join().expect("the neighbour was served");
+        let rate = blasting.join().expect("the neighbour thread panicked");
         (measured, Some(rate))
     })
 }
 
-/// All victims at once; the times of each one's records.
+/// Runs all victims concurrently and returns the latencies of each.
 fn disturbed(topics: &[Topic; VICTIMS.len()], address: SocketAddr, time: Duration) -> Vec<Vec<Duration>> {
     thread::scope(|scope| {
         let run = |(victim, topic): (Victim, &'_ Topic)| {
@@ -149,11 +150,11 @@ fn disturbed(topics: &[Topic; VICTIMS.len()], address: SocketAddr, time: Duratio
             })
         };
         let running: Vec<_> = VICTIMS.into_iter().zip(topics).map(run).collect();
-        running.into_iter().map(|victim| victim.join().expect("the victim was served")).collect()
+        running.into_iter().map(|victim| victim.join().expect("a victim thread panicked")).collect()
     })
 }
 
-/// Runs `there_and_back` by the schedule.
+/// Calls `there_and_back` once per `PERIOD` for `time`, and returns each call's latency from its scheduled time.
 fn by_schedule(time: Duration, mut there_and_back: impl FnMut()) -> Vec<Duration> {
     let base = Instant::now();
     let dues = (0..).map(|nth| base + PERIOD * nth).take_while(|due| *due < base + time);
@@ -169,18 +170,18 @@ fn inside(topic: &Topic, acks: Acks, time: Duration) -> Vec<Duration> {
     let value = value(100);
     let mut producer = producer(topic, acks);
     let visibility = if acks == Acks::Synced { Visibility::Durable } else { Visibility::Committed };
-    let mut consumer = topic.consumer(Start::Latest).visibility(visibility).build().expect("the broker is open");
+    let mut consumer = topic.consumer(Start::Latest).visibility(visibility).build().expect("cannot create a consumer");
     by_schedule(time, || {
-        let sent = producer.send(Record::new(&value)).expect("the disk takes it");
-        let batch = consumer.poll(PATIENCE).expect("the log is whole").expect("a record within the patience");
-        assert!(batch.iter().any(|record| record.offset() == sent.offset), "another record than the one sent");
+        let sent = producer.send(Record::new(&value)).expect("send failed");
+        let batch = consumer.poll(PATIENCE).expect("cannot read the log").expect("no record before the timeout");
+        assert!(batch.iter().any(|record| record.offset() == sent.offset), "the polled batch lacks the sent record");
     })
 }
 
 fn over_the_port(topic: &Topic, address: SocketAddr, acks: Acks, time: Duration) -> Vec<Duration> {
     let value = value(100);
-    let mut client =
-        Client::connect(vec![address.to_string()], Box::new(|to, _| dial(to).map(boxed)), None).expect("it listens");
+    let mut client = Client::connect(vec![address.to_string()], Box::new(|to, _| dial(to).map(boxed)), None)
+        .expect("cannot connect");
     let name = topic.name();
     by_schedule(time, || {
         let sent = send(&mut client, name, acks, &[Record::new(&value)])[0];
@@ -191,14 +192,14 @@ fn over_the_port(topic: &Topic, address: SocketAddr, acks: Acks, time: Duration)
                 is_there = true;
                 Ok::<(), ClientError>(())
             };
-            client.fetch(&mut positions, PATIENCE, see).expect("the log is whole");
+            client.fetch(&mut positions, PATIENCE, see).expect("cannot read the log");
         }
     })
 }
 
 fn send(client: &mut Client, topic: &TopicName, acks: Acks, records: &[Record<'_>]) -> Vec<RecordMetadata> {
     let mut sending = Sending::new(topic, acks, records);
-    client.send(&mut sending).expect("the disk takes it");
+    client.send(&mut sending).expect("send failed");
     sending.into_metadata()
 }
 
@@ -215,51 +216,52 @@ fn boxed(stream: impl Stream + 'static) -> Box<dyn Stream> {
 
 // ── The neighbour ──
 
-/// What the neighbour calls itself: as long a name as the crate's client has, in whose place it stands.
+/// The neighbour's client ID. It overwrites `headwater` in a captured request, so it must have the same length.
 const NAME: &str = "blasting!";
-/// Where a request has the name of its client.
+/// Position of the client ID in a request.
 const NAME_AT: std::ops::Range<usize> = 14..23;
 
-/// Has the crate's client send a batch, and then sends the same bytes again and again, several requests at a time.
-/// Returns bytes a second.
+/// Captures one produce request from the crate's client, then replays it with `IN_FLIGHT` requests pipelined until
+/// `is_over` is set. Returns the throughput in bytes per second.
 fn blast(address: SocketAddr, is_over: &AtomicBool) -> f64 {
     let last = Arc::default();
     let keep = Arc::clone(&last);
     let listening =
         move |to: &str, _| Ok(boxed(Overheard { stream: dial(to)?, now: Vec::new(), last: Arc::clone(&keep) }));
-    let mut client = Client::connect(vec![address.to_string()], Box::new(listening), None).expect("it listens");
+    let mut client = Client::connect(vec![address.to_string()], Box::new(listening), None).expect("cannot connect");
     let value = value(1000);
-    let topic = TopicName::new("blasted").expect("a good name");
+    let topic = TopicName::new("blasted").expect("invalid topic name");
     send(&mut client, &topic, Acks::Appended, &vec![Record::new(&value); 1000]);
     let mut request: Vec<u8> = last.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    assert_eq!(&request[NAME_AT], b"headwater", "the name stands elsewhere");
+    assert_eq!(&request[NAME_AT], b"headwater", "the client ID is not at the expected position");
     request[NAME_AT].copy_from_slice(NAME.as_bytes());
     have_no_producer(&mut request);
 
-    let mut stream = dial(&address.to_string()).expect("it listens");
+    let mut stream = dial(&address.to_string()).expect("cannot connect");
     let (started, mut on_their_way, mut answered) = (Instant::now(), 0, 0);
     let mut answer = Vec::new();
     // Acquire: pairs with the Release in `beside`.
     while !is_over.load(Ordering::Acquire) || on_their_way > 0 {
         while on_their_way < IN_FLIGHT && !is_over.load(Ordering::Acquire) {
-            stream.write_all(&request).expect("the broker reads it");
+            stream.write_all(&request).expect("cannot write the request");
             on_their_way += 1;
         }
         let mut length = [0; 4];
-        stream.read_exact(&mut length).expect("an answer within the patience");
+        stream.read_exact(&mut length).expect("cannot read the response length");
         answer.resize(u32::from_be_bytes(length) as usize, 0);
-        stream.read_exact(&mut answer).expect("all of the answer");
+        stream.read_exact(&mut answer).expect("cannot read the response");
         (on_their_way, answered) = (on_their_way - 1, answered + 1);
     }
     (answered * request.len()) as f64 / started.elapsed().as_secs_f64()
 }
 
-/// Takes a batch's number away: else it is known when it comes again, and is not stored.
+/// Clears the producer ID, epoch and sequence of the request's batch, and recomputes the CRC. Otherwise the broker
+/// would discard the replays as duplicates.
 fn have_no_producer(request: &mut [u8]) {
-    // Behind the batch stand three empty lists of fields.
+    // Three empty tagged-field sections follow the batch.
     let end = request.len() - 3;
-    let length = |at: usize| u32::from_be_bytes(request[at + 8..][..4].try_into().expect("four bytes")) as usize;
-    let at = (0..end - 61).find(|at| at + 12 + length(*at) == end).expect("it has a batch");
+    let length = |at: usize| u32::from_be_bytes(request[at + 8..][..4].try_into().expect("not 4 bytes")) as usize;
+    let at = (0..end - 61).find(|at| at + 12 + length(*at) == end).expect("no batch in the request");
     let batch = &mut request[at..end];
     batch[43..57].fill(0xff);
     let crc = !batch[21..].iter().fold(!0_u32, |crc, byte| {
@@ -268,7 +270,7 @@ fn have_no_producer(request: &mut [u8]) {
     batch[17..21].copy_from_slice(&crc.to_be_bytes());
 }
 
-/// A socket that remembers what the last request was.
+/// A socket wrapper that captures the last request written to it.
 struct Overheard {
     stream: TcpStream,
     now: Vec<u8>,
@@ -288,7 +290,7 @@ impl Write for Overheard {
         Ok(written)
     }
 
-    /// A request ends with it.
+    /// Saves the bytes written since the previous flush. The client flushes once per request.
     fn flush(&mut self) -> io::Result<()> {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner) = std::mem::take(&mut self.now);
         self.stream.flush()
@@ -308,7 +310,7 @@ impl Victim {
 
 impl fmt::Display for Victim {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let place = if self.comes_by_port { "over the port" } else { "in the process" };
+        let place = if self.comes_by_port { "Kafka listener" } else { "in-process" };
         let acks = if self.acks == Acks::Synced { "acks=all" } else { "acks=1" };
         f.write_str(&format!("{place}, {acks}"))
     }

@@ -1,18 +1,20 @@
-//! Reading through a group: a million records, polled and committed by 1, 2 and 4 members.
+//! Consumer group throughput: 1, 2 and 4 members poll and commit a million records.
 //!
 //! ```text
 //! cargo bench --bench poll
 //! ```
 //! # Method
-//! - The topic holds 1,000,000 records of 100 B in 4 partitions, in batches of 100, with the default settings. It was
-//!   just written: as far as memory goes it is in the page cache.
-//! - A sample is a new group that begins at the start. All its members have joined before; each is a thread that polls
-//!   up to 10,000 records, takes the sum of their bytes, and commits, until the group has read everything. So the
-//!   first rebalance is in it, and so are the commits: into the page cache, as the disk's own pace is measured by
-//!   `commit`. Each record must have been read once. 5 samples after one that does not count.
-//! - More members than cores show what sharing costs, not what it brings.
+//! - The topic has 4 partitions and default settings, and holds 1,000,000 records of 100 B in batches of 100. It has
+//!   just been written, so it is in the page cache if memory allows.
+//! - Each sample uses a new group that starts at the earliest offset. The members join before the timer starts. Each
+//!   runs on its own thread, where it polls up to 10,000 records, sums their bytes and commits, until the group has
+//!   read everything.
+//! - The time includes the first rebalance and the commits. Commits are not fsynced; the `commit` benchmark measures
+//!   that.
+//! - Every record must be read exactly once. There are 5 samples after one warm-up.
+//! - With more members than cores, the result shows the overhead of sharing rather than a speed-up.
 //!
-//! Items are records, bytes are those of the values.
+//! Items are records, and bytes are value bytes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
@@ -25,7 +27,7 @@ use headwater::{Acks, Broker, Consumer, Record, Start};
 use crate::log::{scratch_dir, value};
 
 #[path = "common/log.rs"]
-#[allow(dead_code, reason = "what the other benches use of it")]
+#[allow(dead_code, reason = "this benchmark uses only part of the shared module")]
 mod log;
 
 fn main() {
@@ -33,7 +35,7 @@ fn main() {
 }
 
 const RECORDS: u64 = 1_000_000;
-/// Without `--bench`, which `cargo bench` passes: only to see that it runs.
+/// Record count for a smoke test, used without the `--bench` flag that `cargo bench` passes.
 const RECORDS_TO_TRY: u64 = 20_000;
 const RECORD_BYTES: usize = 100;
 const BATCH: u64 = 100;
@@ -47,7 +49,7 @@ fn records() -> u64 {
 fn members(bencher: Bencher, members: usize) {
     let records = records();
     let dir = scratch_dir();
-    let broker = Broker::open(dir.path()).expect("the directory is ours");
+    let broker = Broker::open(dir.path()).expect("cannot open the broker");
     fill(&broker, records);
     read_all((0..members).map(|_| join(&broker, "group-0")).collect(), records);
     let mut groups = 0;
@@ -61,7 +63,7 @@ fn members(bencher: Bencher, members: usize) {
         .bench_local_values(|members| read_all(members, records));
 }
 
-/// Has the members of a group read everything, once.
+/// Runs the members until the group has read every record, and checks the count and the sum.
 fn read_all(members: Vec<Consumer>, records: u64) {
     let (read, sum) = (AtomicU64::new(0), AtomicU64::new(0));
     thread::scope(|scope| {
@@ -74,27 +76,27 @@ fn read_all(members: Vec<Consumer>, records: u64) {
 }
 
 fn fill(broker: &Broker, records: u64) {
-    let topic = broker.topic("polled").partitions(PARTITIONS).create().expect("a topic");
-    let mut producer = topic.producer_builder().acks(Acks::Appended).build().expect("a producer");
+    let topic = broker.topic("polled").partitions(PARTITIONS).create().expect("cannot create the topic");
+    let mut producer = topic.producer_builder().acks(Acks::Appended).build().expect("cannot create a producer");
     let value = value(RECORD_BYTES);
     for number in 0..records / BATCH {
         let partition = (number % u64::from(PARTITIONS)) as u32;
-        producer.send_batch(&vec![Record::new(&value).partition(partition); BATCH as usize]).expect("room on the disk");
+        producer.send_batch(&vec![Record::new(&value).partition(partition); BATCH as usize]).expect("send failed");
     }
 }
 
 fn join(broker: &Broker, group: &str) -> Consumer {
     let builder = broker.consumer(group, Start::Earliest).topics(["polled"]).commit_acks(Acks::Appended);
-    builder.max_poll_records(10_000).build().expect("a member")
+    builder.max_poll_records(10_000).build().expect("cannot join the group")
 }
 
 /// Polls until the group has read everything.
 fn work(mut consumer: Consumer, all: u64, read: &AtomicU64, sum: &AtomicU64) {
     while read.load(Ordering::Relaxed) < all {
-        let Some(batch) = consumer.poll(Duration::from_millis(1)).expect("the log is whole") else { continue };
+        let Some(batch) = consumer.poll(Duration::from_millis(1)).expect("cannot read the log") else { continue };
         let bytes = batch.iter().flat_map(|record| record.value()).map(|byte| u64::from(*byte)).sum();
         let records = batch.len() as u64;
-        batch.commit().expect("the disk has room");
+        batch.commit().expect("commit failed");
         sum.fetch_add(bytes, Ordering::Relaxed);
         read.fetch_add(records, Ordering::Relaxed);
     }

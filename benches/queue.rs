@@ -1,18 +1,19 @@
-//! Jobs a second through a work queue: taken and acked one by one from 1 and 4 workers, and in batches of 100, with acks
-//! in the page cache (`Acks::Appended`) and on the disk (`Acks::Synced`). Values of 100 B.
+//! Work queue throughput with 100 B jobs: single jobs with 1, 4 or 16 workers, and batches of 100. Acks are measured
+//! without fsync (`Acks::Appended`) and with it (`Acks::Synced`).
 //!
 //! ```text
 //! cargo bench --bench queue
 //! ```
 //! # Method
-//! - One queue per row over a topic with one partition and the default settings, on the disk that `HEADWATER_BENCH_DIR`
-//!   or Cargo's target directory is on. Where that is memory the synced figures mean nothing.
-//! - Before a sample its jobs are sent and on the disk, which does not count. Then the workers take and ack until all
-//!   are done. Nothing is delayed, and no job comes twice.
-//! - `one_by_one`: 20,000 jobs a sample with `Appended`, 100 for each worker with `Synced`. Each take notes the
-//!   delivery, each ack the job: two records of the journal.
-//! - `in_batches`: one worker, `take_batch(100)` and `ack_all`: two records of the journal and one wait for 100 jobs.
-//! - 20 samples after one that does not count. In the end the queue must have acked as many as were sent.
+//! - Each row uses a new queue on a topic with one partition and default settings, under `HEADWATER_BENCH_DIR` or
+//!   Cargo's target directory. On a tmpfs the synced results are meaningless.
+//! - The jobs of a sample are sent and fsynced before the timer starts. The workers then take and ack jobs until none
+//!   is left. No job is delayed or redelivered.
+//! - `one_by_one`: 20,000 jobs per sample with `Appended`, or 100 per worker with `Synced`. Each job writes two
+//!   changelog records, one for the delivery and one for the ack.
+//! - `in_batches`: one worker calls `take_batch(100)` and `ack_all`. That costs two changelog records and one wait per
+//!   100 jobs.
+//! - There are 20 samples after one warm-up. At the end, the queue must have acked as many jobs as were sent.
 //!
 //! Items are jobs.
 
@@ -26,7 +27,7 @@ use tempfile::TempDir;
 
 use crate::log::{open, producer, scratch_dir, value};
 
-#[allow(dead_code, reason = "the broker is needed here, and `ScratchLog` keeps it to itself")]
+#[allow(dead_code, reason = "this benchmark uses only part of the shared module")]
 #[path = "common/log.rs"]
 mod log;
 
@@ -60,29 +61,29 @@ fn in_batches_synced(bencher: Bencher) {
 }
 
 fn one_by_one(queue: &Queue) {
-    while let Some(job) = queue.take(Duration::ZERO).expect("the broker is open") {
-        job.ack().expect("the disk takes it");
+    while let Some(job) = queue.take(Duration::ZERO).expect("take failed") {
+        job.ack().expect("ack failed");
     }
 }
 
 fn in_batches(queue: &Queue) {
     loop {
-        let jobs = queue.take_batch(BATCH, Duration::ZERO).expect("the broker is open");
+        let jobs = queue.take_batch(BATCH, Duration::ZERO).expect("take failed");
         if jobs.is_empty() {
             return;
         }
-        queue.ack_all(jobs).expect("the disk takes it");
+        queue.ack_all(jobs).expect("ack failed");
     }
 }
 
 struct Work {
     acks: Acks,
-    /// In one sample, of all workers.
+    /// Jobs per sample, summed over all workers.
     jobs: usize,
     workers: usize,
 }
 
-/// Fields are dropped in this order: the directory goes last.
+/// A queue with its topic, broker and directory. Fields drop in declaration order, so the directory is removed last.
 struct Scratch {
     queue: Queue,
     topic: Topic,
@@ -93,7 +94,7 @@ struct Scratch {
 fn scratch(acks: Acks) -> Scratch {
     let dir = scratch_dir();
     let (broker, topic) = open(dir.path());
-    let queue = broker.queue("workers").topic("log").ack_acks(acks).build().expect("the topic is there");
+    let queue = broker.queue("workers").topic("log").ack_acks(acks).build().expect("cannot open the queue");
     Scratch { queue, topic, _broker: broker, _dir: dir }
 }
 
@@ -106,7 +107,7 @@ fn measure(bencher: Bencher, work: Work, serve: impl Fn(&Queue) + Sync) {
     let mut sent = 0;
     let mut fill = || {
         for _ in 0..jobs / BATCH {
-            sender.send_batch(&batch).expect("the disk takes it");
+            sender.send_batch(&batch).expect("send failed");
         }
         sent += jobs / BATCH * BATCH;
     };
@@ -120,5 +121,5 @@ fn measure(bencher: Bencher, work: Work, serve: impl Fn(&Queue) + Sync) {
     fill();
     round();
     bencher.counter(ItemsCount::new(jobs)).with_inputs(&mut fill).bench_local_values(|()| round());
-    assert_eq!(scratch.queue.metrics().acked, sent as u64, "jobs acked, and jobs sent");
+    assert_eq!(scratch.queue.metrics().acked, sent as u64, "not every sent job was acked");
 }

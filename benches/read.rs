@@ -1,18 +1,18 @@
-//! Reading a log of 1 GiB from its first record to its last: records and bytes a second, with every check.
+//! Sequential read throughput of a 1 GiB log, including all checksum verification.
 //!
 //! ```text
 //! cargo bench --bench read
 //! ```
 //! # Method
-//! - The log holds 1 GiB of values in one partition with the default settings. It was just written: as far as memory
-//!   goes it is in the page cache, so that the reader is measured and not the disk.
-//! - A sample is one new consumer from `Start::Earliest` until a poll finds no more. Every batch's CRC-32C and every
-//!   frame's CRC are checked on the way, and the sum of all bytes of all values is taken, as a consumer would look at
-//!   them. Count and sum must be right. 5 samples after one that does not count.
-//! - How records lie in batches decides what a record costs: 100 to a batch, and the worst case, every record in a
-//!   batch of its own as `send` leaves it.
+//! - The log holds 1 GiB of values in one partition with default settings. It has just been written, so it is in the
+//!   page cache if memory allows, and the benchmark measures the reader rather than the disk.
+//! - In each sample a new consumer reads from `Start::Earliest` until a poll returns nothing. The reader verifies each
+//!   batch's CRC-32C and each frame's CRC. The benchmark sums all value bytes, as a real consumer would touch them, and
+//!   checks the count and the sum. There are 5 samples after one warm-up.
+//! - The cost per record depends on the batch size. The rows cover 100 records per batch and the worst case of one
+//!   record per batch, which `send` produces.
 //!
-//! Items are records, bytes are those of the values.
+//! Items are records, and bytes are value bytes.
 
 use std::fmt;
 use std::time::Duration;
@@ -41,7 +41,7 @@ const FILLS: [Fill; 3] = [
     Fill { record_bytes: 100, batch: 1, bytes: GIB },
 ];
 
-/// As many records of 100 B as fit the 1 MiB that a poll lends by default.
+/// Record limit per poll: roughly the number of 100 B records that fit in a poll's default limit of 1 MiB.
 const POLL_RECORDS: usize = 10_000;
 
 #[divan::bench(args = FILLS, sample_count = 5, sample_size = 1)]
@@ -61,15 +61,15 @@ fn read_back(bencher: Bencher, fill: Fill) {
 
 fn read_all(topic: &Topic) -> Seen {
     let consumer = topic.consumer(Start::Earliest).max_poll_records(POLL_RECORDS).build();
-    let mut consumer = consumer.expect("the broker is open");
+    let mut consumer = consumer.expect("cannot create a consumer");
     let mut seen = Seen::default();
-    while let Some(batch) = consumer.poll(Duration::ZERO).expect("the log is whole") {
+    while let Some(batch) = consumer.poll(Duration::ZERO).expect("cannot read the log") {
         batch.iter().for_each(|record| seen.add(record.value()));
     }
     seen
 }
 
-/// What a reader has looked at.
+/// The count and checksum of the records that were read.
 #[derive(Default, PartialEq, Eq, Debug)]
 struct Seen {
     records: u64,
@@ -77,7 +77,7 @@ struct Seen {
 }
 
 impl Seen {
-    /// Takes the sum of the value's words and of the bytes that are left.
+    /// Counts a record, and adds its 8-byte words and its remaining bytes to the sum.
     fn add(&mut self, value: &[u8]) {
         let (words, rest) = value.as_chunks::<8>();
         let words = words.iter().map(|word| u64::from_le_bytes(*word));

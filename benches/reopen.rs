@@ -1,17 +1,17 @@
-//! How long a log takes to be ready again: after the SIGKILL of the process that was writing it, and after an orderly
-//! close. 64 MiB and 1 GiB, to see that the time goes with what was not yet synced, and not with what the log holds.
+//! Time to reopen a log after SIGKILL and after a clean shutdown. Logs of 64 MiB and 1 GiB show that the time depends
+//! on the amount of unsynced data, not on the size of the log.
 //!
 //! ```text
 //! cargo bench --bench reopen
 //! ```
 //! # Method
-//! - `after_sigkill`: this program runs itself as a child that fills a new directory with records of 1 KiB in batches
-//!   of 100 at `Acks::Appended` and says so; it is killed at once, with the end of the log not yet on the disk.
-//! - `after_close`: the same records, and `Broker::close` has returned.
-//! - A sample is the time to open broker and topic and to append one record: until then nothing has been taken. What
-//!   had been appended must be there. Filling and removing are outside the time.
-//! - 5 samples, each on a directory of its own. After a kill the kernel may still be writing the log: that is so in
-//!   the field, and within the time.
+//! - `after_sigkill`: a child process fills a new directory with records of 1 KiB, in batches of 100 with
+//!   `Acks::Appended`. The parent kills it as soon as it has finished, while the tail of the log is not yet fsynced.
+//! - `after_close`: the same records are written, and `Broker::close` has returned.
+//! - A sample is the time to open the broker and the topic and to append one record, which shows that the log accepts
+//!   writes. All earlier records must be present. Filling and removing the directory are not timed.
+//! - There are 5 samples, each with its own directory. After a kill the kernel may still be writing back the log. That
+//!   also happens in production, so the time includes it.
 
 use std::fmt;
 use std::io::{BufRead, BufReader, Read};
@@ -31,9 +31,9 @@ mod fill;
 #[path = "common/log.rs"]
 mod log;
 
-/// Set for the child: `<MiB> <directory>`.
+/// Environment variable that makes this program run as the child. Its value is `<MiB> <directory>`.
 const CHILD: &str = "HEADWATER_BENCH_REOPEN";
-/// What the child says when the log is filled, before it waits for its end.
+/// Line that the child prints when it has filled the log and is waiting to be killed.
 const FILLED: &str = "filled";
 
 fn main() {
@@ -43,7 +43,7 @@ fn main() {
     }
 }
 
-/// How much the log holds.
+/// The size of the log to reopen.
 #[derive(Clone, Copy)]
 struct Backlog {
     mib: usize,
@@ -61,49 +61,50 @@ fn after_close(bencher: Bencher, backlog: Backlog) {
     bencher.with_inputs(|| closed(backlog)).bench_local_values(|dir| ready(dir, backlog));
 }
 
-/// The work that is timed. The log comes back, so that it is closed and removed outside the time.
+/// Opens the log and appends one record; this is the timed work. Returns the log, so that closing and removing it are
+/// not timed.
 fn ready(dir: TempDir, backlog: Backlog) -> ScratchLog {
     let log = ScratchLog::open(dir);
-    let appended = producer(&log.topic, Acks::Appended).send(Record::new(b"ready")).expect("the disk has room");
-    assert_eq!(appended.offset, backlog.fill().records() as u64, "records that were there before");
+    let appended = producer(&log.topic, Acks::Appended).send(Record::new(b"ready")).expect("send failed");
+    assert_eq!(appended.offset, backlog.fill().records() as u64, "wrong record count after reopening");
     log
 }
 
-/// A directory whose owner was killed.
+/// Returns a filled directory whose writer was killed with SIGKILL.
 fn killed(backlog: Backlog) -> TempDir {
     let dir = scratch_dir();
-    let this = std::env::current_exe().expect("a program knows its path");
+    let this = std::env::current_exe().expect("cannot find the path of this executable");
     let order = format!("{} {}", backlog.mib, dir.path().display());
     let spawned = Command::new(this).env(CHILD, order).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-    let mut child = spawned.expect("this program runs");
+    let mut child = spawned.expect("cannot start the child process");
     let mut said = String::new();
-    let stdout = child.stdout.take().expect("it was piped");
-    BufReader::new(stdout).read_line(&mut said).expect("the child says when it is done");
+    let stdout = child.stdout.take().expect("the child's standard output is not piped");
+    BufReader::new(stdout).read_line(&mut said).expect("cannot read the child's output");
     assert_eq!(said.trim_end(), FILLED, "the child failed; its message is above");
-    child.kill().expect("the child waits to be killed");
-    child.wait().expect("the child is dead");
+    child.kill().expect("cannot kill the child");
+    child.wait().expect("cannot wait for the child");
     dir
 }
 
-/// A directory that was left in order.
+/// Returns a filled directory whose broker was closed cleanly.
 fn closed(backlog: Backlog) -> TempDir {
     let dir = scratch_dir();
     let (broker, topic) = open(dir.path());
     backlog.fill().append(&topic);
     drop(topic);
-    broker.close(Duration::from_secs(60)).expect("a minute is enough for what was not on the disk");
+    broker.close(Duration::from_secs(60)).expect("cannot close the broker within 60 s");
     dir
 }
 
-/// The child's part.
-#[allow(clippy::print_stdout)] // how it speaks to its parent
+/// Runs in the child process: fills the log, prints `FILLED` and waits to be killed.
+#[allow(clippy::print_stdout)] // the parent reads standard output
 fn fill_and_wait(order: &str) {
-    let (mib, dir) = order.split_once(' ').expect("a size and a directory");
-    let backlog = Backlog { mib: mib.parse().expect("a number of MiB") };
+    let (mib, dir) = order.split_once(' ').expect("expected `<MiB> <directory>`");
+    let backlog = Backlog { mib: mib.parse().expect("the size is not a number") };
     let (_broker, topic) = open(Path::new(dir));
     backlog.fill().append(&topic);
     println!("{FILLED}");
-    // The end of the input is that of the parent: a child does not stay behind.
+    // Standard input closes when the parent exits, so the child cannot be left running.
     let _ = std::io::stdin().read(&mut [0]);
 }
 

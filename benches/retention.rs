@@ -1,14 +1,16 @@
-//! Ten thousand segments are let go: how long it takes, and what a producer beside it notices.
+//! Time for retention to delete 10,000 segments, and its effect on the latency of a concurrent producer.
 //!
 //! ```text
 //! cargo bench --bench retention
 //! ```
 //! # Method
-//! - A topic of segments of 64 KiB is filled with 10,000 of them, synced, and then given a retention that keeps none.
-//! - A producer sends records of 100 B to the same partition by a schedule, 20,000 a second, `Acks::Appended`; the time
-//!   of a record begins when it was *due* (see `tail`). First alone, for 3 s; then beside `Broker::housekeep`, which
-//!   does in this thread what the housekeeping thread does; what was sent while that ran is what counts.
-//! - The files are small: it is the number that is measured here. To unlink one of 64 MiB takes ext4 14 ms.
+//! - A topic is filled with 10,000 segments of 64 KiB and fsynced. Its retention is then set to zero bytes.
+//! - A producer sends 20,000 records of 100 B per second to the same partition with `Acks::Appended`. Latency is
+//!   measured from each record's *scheduled* time (see the `tail` benchmark).
+//! - The producer first runs alone for 3 s. It then runs for the duration of `Broker::housekeep`, which does the
+//!   background maintenance on the calling thread.
+//! - The files are small, so this measures the cost per segment rather than per byte. Unlinking a 64 MiB file takes 14
+//!   ms on ext4.
 #![allow(clippy::print_stdout)]
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,14 +22,14 @@ use headwater::{Acks, Record, Retention, Topic};
 use crate::log::{open, producer, scratch_dir, value};
 
 #[path = "common/log.rs"]
-#[allow(dead_code, reason = "a part of it is enough here")]
+#[allow(dead_code, reason = "this benchmark uses only part of the shared module")]
 mod log;
 
 const SEGMENT_BYTES: u64 = 64 << 10;
 const SEGMENTS: u64 = 10_000;
 const PER_SECOND: u32 = 20_000;
 const ALONE: Duration = Duration::from_secs(3);
-/// Without `--bench`, which `cargo bench` passes: only to see that it runs.
+/// Segment count for a smoke test, used without the `--bench` flag that `cargo bench` passes.
 const SEGMENTS_TO_TRY: u64 = 50;
 const TRY: Duration = Duration::from_millis(100);
 
@@ -39,32 +41,32 @@ fn main() {
     let small = |config: &mut headwater::TopicConfig| {
         (config.segment_bytes, config.max_message_bytes) = (SEGMENT_BYTES, 16_000);
     };
-    topic.alter(small).expect("altered");
+    topic.alter(small).expect("cannot alter the topic");
     let filled = Instant::now();
     fill(&topic, segments);
     println!("{segments} segments written in {:.1} s", filled.elapsed().as_secs_f64());
 
     println!(
-        "{:<22} {:>9} {:>9} {:>9} {:>9} {:>9}   µs from due to appended",
+        "{:<22} {:>9} {:>9} {:>9} {:>9} {:>9}   µs from scheduled to appended",
         "retention", "records", "p50", "p99", "p99.9", "max"
     );
     let until = Instant::now() + alone;
     print("producer alone", send(&topic, || Instant::now() < until));
 
-    topic.alter(|config| config.retention = Retention::bytes(0)).expect("altered");
+    topic.alter(|config| config.retention = Retention::bytes(0)).expect("cannot alter the topic");
     let is_done = AtomicBool::new(false);
     let (kept, took, latencies) = thread::scope(|scope| {
-        // Acquire: pairs with the Release below.
+        // Acquire: pairs with the Release store that follows `housekeep`.
         let sending = scope.spawn(|| send(&topic, || !is_done.load(Ordering::Acquire)));
         let started = Instant::now();
-        let kept = broker.housekeep().expect("the disk takes it");
+        let kept = broker.housekeep().expect("housekeeping failed");
         let took = started.elapsed();
-        // Release: pairs with the Acquire above.
+        // Release: pairs with the Acquire load in the producer thread.
         is_done.store(true, Ordering::Release);
-        (kept, took, sending.join().expect("the producer has sent"))
+        (kept, took, sending.join().expect("the producer thread panicked"))
     });
     print("beside housekeeping", latencies);
-    assert!(kept.segments_deleted >= segments, "only {} were let go", kept.segments_deleted);
+    assert!(kept.segments_deleted >= segments, "only {} segments were deleted", kept.segments_deleted);
     println!(
         "{} segments, {} MiB, let go in {:.2} s: {:.0} µs each",
         kept.segments_deleted,
@@ -78,13 +80,13 @@ fn fill(topic: &Topic, segments: u64) {
     let value = value(15_000);
     let mut producer = producer(topic, Acks::Appended);
     while topic.metrics()[0].segments <= segments {
-        producer.send(Record::new(&value)).expect("the disk has room");
+        producer.send(Record::new(&value)).expect("send failed");
     }
     drop(producer);
-    topic.producer().expect("the broker is open").send(Record::new("synced")).expect("the disk has room");
+    topic.producer().expect("cannot create a producer").send(Record::new("synced")).expect("send failed");
 }
 
-/// Sends by the schedule for as long as `goes_on` says so, and once at least; returns the records' times.
+/// Sends records at a fixed rate while `goes_on` returns true, and at least one record. Returns their latencies.
 fn send(topic: &Topic, goes_on: impl Fn() -> bool) -> Vec<Duration> {
     let value = value(100);
     let mut producer = producer(topic, Acks::Appended);
@@ -95,7 +97,7 @@ fn send(topic: &Topic, goes_on: impl Fn() -> bool) -> Vec<Duration> {
         while Instant::now() < due {
             thread::yield_now();
         }
-        producer.send(Record::new(&value)).expect("the disk has room");
+        producer.send(Record::new(&value)).expect("send failed");
         latencies.push(due.elapsed());
     }
     latencies

@@ -1,21 +1,20 @@
-//! Records a second onto the disk (`Acks::Synced`), 100 B each: one by one from 1, 4 and 16 threads, which share
-//! syncs; in batches of 100; and many in flight.
+//! Durable append throughput (`Acks::Synced`) with 100 B records: single sends from 1, 4 and 16 threads that share
+//! fsyncs (group commit), batches of 100, and pipelined sends.
 //!
 //! ```text
 //! cargo bench --bench sync
 //! ```
 //! # Method
-//! - One log per row, with one partition and the default settings, on the disk that `HEADWATER_BENCH_DIR` or Cargo's
-//!   target directory is on. Where that is memory the figures mean nothing.
-//! - `send`: a sample is 100 records from each thread, each sent when the one before is on the disk. With one thread
-//!   that is one `fdatasync` per record, and the figure is the disk's.
-//! - `send_batch`: a sample is 100 batches of 100 records from one thread, each on the disk before the next.
-//! - `send_nowait`: a sample is 10,000 records from one thread that waits once, in `flush`, for all of them.
-//! - 20 samples after one that does not count. In the end as many records must be on the disk as were sent: a consumer
-//!   that sees only what is durable is at their end.
+//! - Each row uses a new topic with one partition and default settings, under `HEADWATER_BENCH_DIR` or Cargo's target
+//!   directory. On a tmpfs the results are meaningless.
+//! - `send`: in each sample every thread sends 100 records, and waits for each to be durable. With one thread that is
+//!   one `fdatasync` per record, so the result measures the disk.
+//! - `send_batch`: one thread sends 100 batches of 100 records, and waits for each batch to be durable.
+//! - `send_nowait`: one thread sends 10,000 records, and waits once for all of them in `flush`.
+//! - There are 20 samples after one warm-up. At the end, a consumer with `Visibility::Durable` must be able to see as
+//!   many records as were sent.
 //!
-//! That the syncs are real is shown by counting them from outside, as benches/compare/README.md does with strace.
-//! Items are records.
+//! `benches/compare/README.md` shows how to count the fsync calls with strace. Items are records.
 
 use std::cell::Cell;
 use std::thread;
@@ -35,14 +34,14 @@ fn main() {
 
 const RECORD_BYTES: usize = 100;
 const BATCH: usize = 100;
-/// Calls that wait for the disk, per thread and sample.
+/// Number of blocking send calls per thread and sample.
 const CALLS: usize = 100;
 
 #[divan::bench(args = [1, 4, 16], sample_count = 20, sample_size = 1)]
 fn send(bencher: Bencher, threads: usize) {
     measure(bencher, Work { threads, share: CALLS }, |producer, value| {
         for _ in 0..CALLS {
-            producer.send(Record::new(value)).expect("the disk takes it");
+            producer.send(Record::new(value)).expect("send failed");
         }
     });
 }
@@ -52,7 +51,7 @@ fn send_batch(bencher: Bencher) {
     measure(bencher, Work { threads: 1, share: CALLS * BATCH }, |producer, value| {
         let batch = vec![Record::new(value); BATCH];
         for _ in 0..CALLS {
-            producer.send_batch(&batch).expect("the disk takes it");
+            producer.send_batch(&batch).expect("send failed");
         }
     });
 }
@@ -61,15 +60,15 @@ fn send_batch(bencher: Bencher) {
 fn send_nowait(bencher: Bencher) {
     measure(bencher, Work { threads: 1, share: CALLS * BATCH }, |producer, value| {
         for _ in 0..CALLS * BATCH {
-            drop(producer.send_nowait(Record::new(value)).expect("the disk takes it"));
+            drop(producer.send_nowait(Record::new(value)).expect("send failed"));
         }
-        producer.flush().expect("all of it is on the disk");
+        producer.flush().expect("flush failed");
     });
 }
 
 struct Work {
     threads: usize,
-    /// Records of each thread in one sample.
+    /// Records per thread and sample.
     share: usize,
 }
 
@@ -90,6 +89,6 @@ fn measure(bencher: Bencher, work: Work, produce: impl Fn(&mut Producer, &[u8]) 
     round();
     bencher.counter(ItemsCount::new(work.threads * work.share)).bench_local(round);
     let reader = log.topic.consumer(Start::Earliest).visibility(Visibility::Durable).build();
-    let durable = reader.expect("the broker is open").lag();
-    assert_eq!(durable, rounds.get() * (work.threads * work.share) as u64, "records on the disk, and records sent");
+    let durable = reader.expect("cannot create a consumer").lag();
+    assert_eq!(durable, rounds.get() * (work.threads * work.share) as u64, "not every sent record is durable");
 }

@@ -1,19 +1,19 @@
-//! One consumer follows one producer: how long after its time a record is seen, and how long the last ones take.
+//! End-to-end latency percentiles for one consumer that follows one producer.
 //!
 //! ```text
 //! cargo bench --bench tail
 //! ```
 //! # Method
-//! - A producer sends records of 100 B by a schedule, so many a second for 3 s; a consumer in another thread waits in
-//!   `poll` and notes when it is lent each of them. Order and number are checked.
-//! - The time of a record begins when it was *due*, not when `send` was called: a stall inside the log counts for all
-//!   records that should have been sent meanwhile (no coordinated omission).
-//! - `appended`: `Acks::Appended`, and the consumer sees what is in the page cache. `synced`: `Acks::Synced`, and the
-//!   consumer sees only what is on the disk (`Visibility::Durable`), so that every time contains an `fdatasync`.
-//! - The first 100 ms do not count. The producer waits for its time by yielding: with fewer than two idle cores the
-//!   figures are those of the scheduler.
+//! - A producer sends records of 100 B at a fixed rate for 3 s. A consumer on another thread blocks in `poll` and
+//!   records when it receives each one. The order and the count are checked.
+//! - Latency is measured from each record's *scheduled* time, not from the `send` call. A stall in the log therefore
+//!   counts against every record that should have been sent during it (no coordinated omission).
+//! - The `appended` rows use `Acks::Appended`, and the consumer reads records as soon as they are in the page cache.
+//!   The `synced` row uses `Acks::Synced` and `Visibility::Durable`, so every latency includes an `fdatasync`.
+//! - The first 100 ms are a warm-up. The producer yields while it waits, so with fewer than two idle cores the results
+//!   mainly measure the scheduler.
 //!
-//! A program of its own and no table of means: what matters here is the tail.
+//! This benchmark does not use divan, because it needs tail percentiles rather than averages.
 #![allow(clippy::print_stdout)]
 
 use std::fmt;
@@ -29,13 +29,13 @@ mod log;
 
 const RECORD_BYTES: usize = 100;
 const RUN: Duration = Duration::from_secs(3);
-/// Without `--bench`, which `cargo bench` passes: only to see that it runs.
+/// Duration of a smoke test, used without the `--bench` flag that `cargo bench` passes.
 const TRY: Duration = Duration::from_millis(200);
 const WARM_UP: Duration = Duration::from_millis(100);
-/// A consumer that has waited so long for a record has missed it.
+/// Poll timeout. The benchmark fails if no record arrives within this time.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// One row.
+/// Parameters of one row: durability, visibility and send rate.
 #[derive(Clone, Copy)]
 struct Pace {
     acks: Acks,
@@ -52,7 +52,7 @@ const PACES: [Pace; 4] = [
 
 fn main() {
     let run = if std::env::args().any(|word| word == "--bench") { RUN } else { TRY };
-    println!("{:<22} {:>9} {:>9} {:>9} {:>9}   µs from due to seen", "tail", "p50", "p99", "p99.9", "max");
+    println!("{:<22} {:>9} {:>9} {:>9} {:>9}   µs from scheduled to received", "tail", "p50", "p99", "p99.9", "max");
     for pace in PACES {
         let latencies = follow(pace, run);
         let at = |share: f64| {
@@ -64,25 +64,25 @@ fn main() {
     }
 }
 
-/// Runs one row and returns the records' times, sorted.
+/// Runs one row and returns the latencies, sorted.
 fn follow(pace: Pace, run: Duration) -> Vec<Duration> {
     let log = ScratchLog::open(scratch_dir());
     let producer = producer(&log.topic, pace.acks);
     let consumer = log.topic.consumer(Start::Earliest).visibility(pace.visibility).build();
-    let consumer = consumer.expect("the broker is open");
+    let consumer = consumer.expect("cannot create a consumer");
     let schedule = Schedule { base: Instant::now(), period: Duration::from_secs(1) / pace.per_second };
     let records = schedule.records_in(WARM_UP + run);
     let mut latencies = thread::scope(|scope| {
         let watching = scope.spawn(move || watch(consumer, schedule, records));
         produce(producer, schedule, records);
-        watching.join().expect("the consumer has seen every record")
+        watching.join().expect("the consumer thread panicked")
     });
     latencies.drain(..schedule.records_in(WARM_UP) as usize);
     latencies.sort_unstable();
     latencies
 }
 
-/// When each record is due.
+/// The scheduled send time of each record.
 #[derive(Clone, Copy)]
 struct Schedule {
     base: Instant,
@@ -95,29 +95,29 @@ impl Schedule {
     }
 
     fn records_in(self, time: Duration) -> u32 {
-        u32::try_from(time.as_nanos() / self.period.as_nanos()).expect("seconds of records")
+        u32::try_from(time.as_nanos() / self.period.as_nanos()).expect("the record count overflows u32")
     }
 }
 
-/// Sends each record at its time. One that is late does not shift those behind it.
+/// Sends each record at its scheduled time. A late record does not delay the schedule of later ones.
 fn produce(mut producer: Producer, schedule: Schedule, records: u32) {
     let value = value(RECORD_BYTES);
     for record in 0..records {
         while Instant::now() < schedule.due(record) {
             thread::yield_now();
         }
-        producer.send(Record::new(&value)).expect("the disk takes it");
+        producer.send(Record::new(&value)).expect("send failed");
     }
 }
 
-/// Notes how long after its time each record was seen, in order.
+/// Consumes all records and returns each one's latency from its scheduled time, in offset order.
 fn watch(mut consumer: Consumer, schedule: Schedule, records: u32) -> Vec<Duration> {
     let mut latencies = Vec::with_capacity(records as usize);
     while latencies.len() < records as usize {
-        let batch = consumer.poll(PATIENCE).expect("the log is whole").expect("a record within the patience");
+        let batch = consumer.poll(PATIENCE).expect("cannot read the log").expect("no record before the timeout");
         for record in &batch {
             let seen = Instant::now();
-            assert_eq!(record.offset(), latencies.len() as u64, "the next record in order");
+            assert_eq!(record.offset(), latencies.len() as u64, "a record arrived out of order");
             latencies.push(seen.saturating_duration_since(schedule.due(latencies.len() as u32)));
         }
     }

@@ -143,7 +143,10 @@ impl Pool {
                     }
                 }
                 Some(Event::Assigned(partitions)) => {
-                    self.say(name, &format!("is assigned {}", numbers(partitions.iter().map(|(partition, _)| partition))));
+                    self.say(
+                        name,
+                        &format!("is assigned {}", numbers(partitions.iter().map(|(partition, _)| partition))),
+                    );
                 }
                 // No batch is pending at this point. Dropping `revoked` releases the partitions to other members.
                 Some(Event::Revoked(revoked)) => {

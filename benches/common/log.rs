@@ -1,11 +1,11 @@
-//! A log to be measured: one topic of one partition with the default settings, in a directory that goes with it.
+//! Shared benchmark setup: a topic with one partition and default settings, in a temporary directory.
 
 use std::path::Path;
 
 use headwater::{Acks, Broker, Producer, Topic};
 use tempfile::TempDir;
 
-/// An open log. The fields are dropped in this order: the directory goes last.
+/// An open topic with its broker and directory. Fields drop in declaration order, so the directory is removed last.
 pub(crate) struct ScratchLog {
     pub(crate) topic: Topic,
     _broker: Broker,
@@ -13,7 +13,7 @@ pub(crate) struct ScratchLog {
 }
 
 impl ScratchLog {
-    /// The log in `dir`, made if it is not there.
+    /// Opens the topic in `dir`, creating it if necessary.
     pub(crate) fn open(dir: TempDir) -> Self {
         let (broker, topic) = open(dir.path());
         Self { topic, _broker: broker, _dir: dir }
@@ -21,23 +21,23 @@ impl ScratchLog {
 }
 
 pub(crate) fn open(dir: &Path) -> (Broker, Topic) {
-    let broker = Broker::open(dir).expect("the directory is ours");
-    let topic = broker.topic("log").open_or_create().expect("a topic with default settings");
+    let broker = Broker::open(dir).expect("cannot open the broker");
+    let topic = broker.topic("log").open_or_create().expect("cannot open or create the topic");
     (broker, topic)
 }
 
 pub(crate) fn producer(topic: &Topic, acks: Acks) -> Producer {
-    topic.producer_builder().acks(acks).build().expect("the broker is open")
+    topic.producer_builder().acks(acks).build().expect("cannot create a producer")
 }
 
-/// An empty directory on the disk that is measured: that of `HEADWATER_BENCH_DIR`, or else of Cargo's target
-/// directory. The system's own temporary directory may lie in memory, where a sync means nothing.
+/// Creates an empty directory under `HEADWATER_BENCH_DIR`, or under Cargo's target directory if that variable is not
+/// set. The system's temporary directory is avoided because it may be a tmpfs, where fsync does nothing.
 pub(crate) fn scratch_dir() -> TempDir {
     let parent = std::env::var_os("HEADWATER_BENCH_DIR").unwrap_or_else(|| env!("CARGO_TARGET_TMPDIR").into());
-    tempfile::tempdir_in(parent).expect("a directory for the log; HEADWATER_BENCH_DIR names another place")
+    tempfile::tempdir_in(parent).expect("cannot create a directory; set HEADWATER_BENCH_DIR to a writable one")
 }
 
-/// A value of so many bytes that nothing can compress.
+/// Returns an incompressible value of the given length.
 pub(crate) fn value(bytes: usize) -> Vec<u8> {
     let mut state = 0x9E37_79B9_7F4A_7C15_u64;
     let next = || {
