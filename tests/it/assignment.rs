@@ -1,5 +1,5 @@
-//! Members of a group joining, leaving, stalling; who owns what. What fails here in the field: two work on the same
-//! records, nobody works on them, or what was done is done again for want of a commit.
+//! Partition assignment as members join, leave and stall. These tests guard against a partition with two owners or
+//! none, and against records that are processed again because a commit was lost.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -44,7 +44,8 @@ fn owned(consumer: &Consumer) -> Vec<u32> {
     owned
 }
 
-/// Has every member poll until nothing moves any more; what each of them was lent.
+/// Polls and commits on every member until the rebalance is complete. Returns the number of records that each member
+/// received.
 fn settle(members: &mut [&mut Consumer]) -> Vec<usize> {
     let mut lent = vec![0; members.len()];
     for _ in 0..6 {
@@ -69,13 +70,13 @@ fn next_revoked(consumer: &mut Consumer) -> Option<Revoked> {
 }
 
 #[test]
-fn members_share_the_partitions_and_take_over_from_one_that_leaves() {
+fn partitions_are_reassigned_when_members_join_and_leave() {
     let (broker, _) = broker_with(6, 60);
     let mut first = member(&broker);
-    assert_eq!(owned(&first), [0, 1, 2, 3, 4, 5], "alone it reads everything, from the moment it is made");
+    assert_eq!(owned(&first), [0, 1, 2, 3, 4, 5], "the only member owns all partitions at once");
     let mut second = member(&broker);
     let mut third = member(&broker);
-    assert_eq!(owned(&second), [0; 0], "nothing moves before the first one has polled");
+    assert_eq!(owned(&second), [0; 0], "no partition moves before the first member polls");
     let lent = settle(&mut [&mut first, &mut second, &mut third]);
     assert_eq!(lent.iter().sum::<usize>(), 60, "{lent:?}");
     let mut all = [owned(&first), owned(&second), owned(&third)];
@@ -88,28 +89,28 @@ fn members_share_the_partitions_and_take_over_from_one_that_leaves() {
     drop(second);
     settle(&mut [&mut first, &mut third]);
     assert_eq!((owned(&first).len(), owned(&third).len()), (3, 3));
-    assert!(kept.iter().all(|partition| owned(&first).contains(partition)), "what need not move stays");
+    assert!(kept.iter().all(|partition| owned(&first).contains(partition)), "the assignment is sticky");
     drop(first);
     assert!(drain(&mut third).is_empty(), "everything was committed");
     assert_eq!(owned(&third), [0, 1, 2, 3, 4, 5]);
 }
 
 #[test]
-fn one_that_does_not_poll_for_too_long_is_evicted_and_its_commit_refused() {
+fn stalled_member_is_evicted_and_its_commit_rejected() {
     let (broker, clock) = broker_with(2, 10);
     let mut stalled = joining(&broker).poll_timeout(MINUTE).build().expect("a consumer");
     let mut other = joining(&broker).poll_timeout(100 * MINUTE).build().expect("a consumer");
     let batch = stalled.poll(Duration::ZERO).expect("a poll").expect("records");
-    assert_eq!(batch.len(), 5, "one partition was given up in this poll");
+    assert_eq!(batch.len(), 5, "this poll revoked one partition");
     clock.advance(MINUTE - Duration::from_millis(1));
-    assert_eq!(drain(&mut other).len(), 5, "what was given up");
+    assert_eq!(drain(&mut other).len(), 5, "the records of the revoked partition");
     clock.advance(Duration::from_millis(1));
-    assert_eq!(drain(&mut other).len(), 5, "the rest, by now");
+    assert_eq!(drain(&mut other).len(), 5, "the records of the evicted member's partition");
     let refusal = batch.commit().expect_err("it was evicted");
     assert!(matches!(&refusal, Error::Evicted { group, may_rejoin: true, .. } if group == "g"), "{refusal}");
     assert_eq!(owned(&other), [0, 1]);
 
-    // It comes back with its next poll, and hears what it has lost.
+    // The evicted member rejoins with its next poll, which reports the lost partitions.
     let lost = match stalled.poll_event(Duration::ZERO).expect("a poll") {
         Some(Event::Lost(lost)) => lost.len(),
         other => panic!("{other:?}"),
@@ -120,7 +121,7 @@ fn one_that_does_not_poll_for_too_long_is_evicted_and_its_commit_refused() {
 }
 
 #[test]
-fn waiting_in_a_poll_is_no_stalling_and_a_jump_of_the_clock_evicts_nobody() {
+fn member_waiting_in_poll_survives_timeout_and_clock_jump() {
     let (broker, clock) = broker_with(1, 0);
     let mut waiting = joining(&broker).poll_timeout(MINUTE).build().expect("a consumer");
     let mut other = joining(&broker).poll_timeout(1000 * MINUTE).build().expect("a consumer");
@@ -131,12 +132,12 @@ fn waiting_in_a_poll_is_no_stalling_and_a_jump_of_the_clock_evicts_nobody() {
         clock.advance(10 * MINUTE);
         clock.jump(Timestamp(5));
         settle(&mut [&mut other]);
-        assert_eq!(other.positions(), [], "the one that waits was evicted");
-        broker.topic("t").open().expect("it is there").producer().expect("one").send(Record::new("v")).expect("sent");
+        assert_eq!(other.positions(), [], "the waiting member was evicted");
+        broker.topic("t").open().expect("opened").producer().expect("a producer").send(Record::new("v")).expect("sent");
         assert!(poll.as_mut().poll(&mut task).is_ready());
     }
     assert_eq!(owned(&waiting), [0]);
-    // And no longer than it waits.
+    // The timeout applies again once the poll has been cancelled.
     drop(pin!(waiting.poll_async()).as_mut().poll(&mut task));
     clock.advance(MINUTE);
     settle(&mut [&mut other]);
@@ -144,72 +145,76 @@ fn waiting_in_a_poll_is_no_stalling_and_a_jump_of_the_clock_evicts_nobody() {
 }
 
 #[test]
-fn what_is_revoked_can_be_finished_and_committed_before_it_goes() {
+fn revoked_partition_can_be_committed_before_release() {
     let (broker, _) = broker_with(2, 10);
     let mut first = member(&broker);
     let lent = first.poll(Duration::ZERO).expect("a poll").expect("records").len();
-    assert_eq!(lent, 10, "all of it is being worked on elsewhere");
+    assert_eq!(lent, 10, "all records are in flight");
     let mut second = member(&broker);
-    let revoked = next_revoked(&mut first).expect("one partition is to go");
+    let revoked = next_revoked(&mut first).expect("one partition is revoked");
     assert_eq!(revoked.positions().map(|(_, at)| at).collect::<Vec<_>>(), [5]);
-    let partition = revoked.positions().next().expect("one").0.clone();
+    let partition = revoked.positions().next().expect("a record").0.clone();
 
-    assert!(second.poll(Duration::ZERO).expect("a poll").is_none(), "it is not given up yet");
+    assert!(second.poll(Duration::ZERO).expect("a poll").is_none(), "the partition is not released yet");
     assert_eq!(owned(&second), [0; 0]);
-    revoked.commit(&partition, 3).expect("still its own");
-    let refusal = revoked.commit(&partition, 6).expect_err("it was not lent so far");
+    revoked.commit(&partition, 3).expect("the member still owns the partition");
+    let refusal = revoked.commit(&partition, 6).expect_err("offset 6 is past the position");
     assert!(matches!(refusal, Error::CommitAhead { offset: 6, position: 5, .. }), "{refusal}");
     let elsewhere = partition_of("t", 1 - partition.partition);
     assert!(matches!(revoked.commit(&elsewhere, 1), Err(Error::NotAssigned { .. })));
     drop(revoked);
 
     let batch = second.poll(Duration::ZERO).expect("a poll").expect("records");
-    assert_eq!(batch.iter().map(|record| record.offset()).collect::<Vec<_>>(), [3, 4], "from the commit on");
+    assert_eq!(
+        batch.iter().map(|record| record.offset()).collect::<Vec<_>>(),
+        [3, 4],
+        "reading resumes at the committed offset"
+    );
 }
 
 #[test]
-fn whoever_sits_on_what_is_revoked_is_evicted() {
+fn member_holding_revoked_partition_too_long_is_evicted() {
     let (broker, clock) = broker_with(2, 10);
     let mut first = joining(&broker).rebalance_timeout(MINUTE).build().expect("a consumer");
     assert_eq!(first.poll(Duration::ZERO).expect("a poll").expect("records").len(), 10);
     let mut second = member(&broker);
-    let revoked = next_revoked(&mut first).expect("one partition is to go");
+    let revoked = next_revoked(&mut first).expect("one partition is revoked");
     clock.advance(MINUTE);
-    // It polls, and is alive; but it does not give up what it was told to.
-    assert_eq!(drain(&mut second).len(), 10, "all of it: the first one is out");
+    // The first member has not exceeded the poll interval, but it still holds the revoked partition.
+    assert_eq!(drain(&mut second).len(), 10, "the first member was evicted");
     let refusal = revoked.commit_positions().expect_err("too late");
     assert_eq!(refusal.kind(), "evicted");
 }
 
 #[test]
-fn a_consumer_that_is_dropped_leaves_what_is_being_finished_until_that_is_done() {
+fn revoked_partition_stays_owned_after_consumer_is_dropped() {
     let (broker, _) = broker_with(2, 10);
     let mut first = member(&broker);
     assert_eq!(first.poll(Duration::ZERO).expect("a poll").expect("records").len(), 10);
     let mut second = member(&broker);
-    let revoked = next_revoked(&mut first).expect("one partition is to go");
+    let revoked = next_revoked(&mut first).expect("one partition is revoked");
     drop(first);
-    assert_eq!(drain(&mut second).len(), 5, "the other one is still being finished");
+    assert_eq!(drain(&mut second).len(), 5, "the revoked partition is still held");
     revoked.commit_positions().expect("in time");
-    assert_eq!(drain(&mut second).len(), 0, "and was committed");
+    assert_eq!(drain(&mut second).len(), 0, "the revoked partition was committed");
     assert_eq!(owned(&second), [0, 1]);
 }
 
 #[test]
-fn a_group_that_began_at_the_end_misses_nothing_when_partitions_move_before_the_first_commit() {
+fn latest_start_skips_nothing_on_rebalance_before_first_commit() {
     let (broker, _) = broker_with(1, 4);
     let latest = || broker.consumer("g", Start::Latest).topics(["t"]).build().expect("a consumer");
     let first = latest();
     assert_eq!(first.position(&partition_of("t", 0)), Some(4));
     let mut second = latest();
-    let topic = broker.topic("t").open().expect("it is there");
+    let topic = broker.topic("t").open().expect("opened");
     topic.producer().expect("a producer").send(Record::new("v")).expect("sent");
     drop(first);
-    assert_eq!(drain(&mut second).len(), 1, "the group was there when it was sent");
+    assert_eq!(drain(&mut second).len(), 1, "the record was sent after the group started");
 }
 
 #[test]
-fn a_static_name_keeps_its_partitions_for_a_while_and_is_taken_over_at_once() {
+fn static_member_keeps_partitions_until_session_timeout_or_replacement() {
     let (broker, clock) = broker_with(2, 0);
     let named = |name: &str| joining(&broker).instance(name).session_timeout(MINUTE).build().expect("a consumer");
     let (mut a, mut b) = (named("a"), named("b"));
@@ -218,18 +223,18 @@ fn a_static_name_keeps_its_partitions_for_a_while_and_is_taken_over_at_once() {
     assert_eq!((of_a.len(), owned(&b).len()), (1, 1));
     drop(a);
     settle(&mut [&mut b]);
-    assert_eq!(owned(&b).len(), 1, "a may come back");
+    assert_eq!(owned(&b).len(), 1, "the session of member a has not timed out");
     let mut again = named("a");
     settle(&mut [&mut again, &mut b]);
     assert_eq!((owned(&again), owned(&b)), (of_a, of_b), "nothing moved");
 
     let mut taken = named("a");
     settle(&mut [&mut taken, &mut b]);
-    assert_eq!(owned(&taken), owned(&again), "the newcomer has them");
+    assert_eq!(owned(&taken), owned(&again), "the new instance owns the partitions");
     for _ in 0..2 {
-        let refusal = again.poll(Duration::ZERO).expect_err("its name was taken");
+        let refusal = again.poll(Duration::ZERO).expect_err("the instance ID was taken over");
         assert!(matches!(refusal, Error::Evicted { may_rejoin: false, .. }), "{refusal}");
-        assert!(!refusal.is_retriable(), "it would poll for ever");
+        assert!(!refusal.is_retriable(), "a caller that retries would poll forever");
     }
     drop(taken);
     clock.advance(MINUTE);
@@ -238,7 +243,7 @@ fn a_static_name_keeps_its_partitions_for_a_while_and_is_taken_over_at_once() {
 }
 
 #[test]
-fn one_that_had_stalled_does_not_take_its_static_name_from_its_successor() {
+fn evicted_static_member_cannot_displace_its_successor() {
     let (broker, clock) = broker_with(2, 4);
     let named = || joining(&broker).instance("a").poll_timeout(MINUTE).build().expect("a consumer");
     let (mut stalled, mut other) = (named(), member(&broker));
@@ -248,7 +253,7 @@ fn one_that_had_stalled_does_not_take_its_static_name_from_its_successor() {
     assert_eq!(owned(&other), [0, 1], "it was evicted");
     let mut successor = named();
     settle(&mut [&mut successor, &mut other]);
-    let refusal = stalled.poll(Duration::ZERO).expect_err("another one has its name");
+    let refusal = stalled.poll(Duration::ZERO).expect_err("the successor has the instance ID");
     assert!(matches!(refusal, Error::Evicted { may_rejoin: false, .. }), "{refusal}");
     settle(&mut [&mut successor, &mut other]);
     assert_eq!(owned(&successor).len(), 1);
@@ -256,7 +261,7 @@ fn one_that_had_stalled_does_not_take_its_static_name_from_its_successor() {
 }
 
 #[test]
-fn a_topic_that_is_deleted_costs_its_readers_nothing_else() {
+fn deleting_a_subscribed_topic_evicts_no_member() {
     for assignor in [Assignor::CooperativeSticky, Assignor::Range] {
         let (broker, clock) = broker_with(2, 4);
         broker.topic("gone").partitions(4).create().expect("a topic");
@@ -272,14 +277,14 @@ fn a_topic_that_is_deleted_costs_its_readers_nothing_else() {
             settle(&mut [&mut first, &mut second]);
             clock.advance(MINUTE);
         }
-        assert_eq!([first.member_id(), second.member_id()], ids, "{assignor}: they were evicted, and joined anew");
+        assert_eq!([first.member_id(), second.member_id()], ids, "{assignor}: the members were evicted and rejoined");
         assert_eq!((owned(&first).len(), owned(&second).len()), (1, 1), "{assignor}");
         assert_eq!(broker.group("g").describe().expect("a group").state, GroupState::Stable, "{assignor}");
     }
 }
 
 #[test]
-fn every_assignor_shares_out_all_partitions_and_a_group_has_one_of_them() {
+fn every_assignor_assigns_all_partitions_and_mixing_is_rejected() {
     for assignor in [Assignor::Range, Assignor::RoundRobin, Assignor::Sticky, Assignor::CooperativeSticky] {
         let (broker, _) = broker_with(7, 70);
         let join = || joining(&broker).assignor(assignor).build().expect("a consumer");
@@ -297,8 +302,8 @@ fn every_assignor_shares_out_all_partitions_and_a_group_has_one_of_them() {
 }
 
 #[test]
-fn members_that_wait_as_tasks_get_what_a_stalled_one_has() {
-    // A real clock and a real directory: tasks have no timeout of their own, so a thread looks after the group.
+fn async_member_takes_over_from_stalled_member() {
+    // Uses the real clock and a real directory. An async poll has no timeout, so a background thread evicts the member.
     let dir = crate::support::directory();
     let broker = crate::support::open_dir(dir.path());
     let topic = broker.topic("t").create().expect("a topic");
@@ -312,7 +317,7 @@ fn members_that_wait_as_tasks_get_what_a_stalled_one_has() {
 }
 
 #[test]
-fn members_that_wait_as_tasks_are_told_what_goes_and_can_commit_it() {
+fn async_member_receives_revocation_and_can_commit() {
     let (broker, _) = broker_with(2, 4);
     let mut first = member(&broker);
     block_on(async {
@@ -331,25 +336,25 @@ fn members_that_wait_as_tasks_are_told_what_goes_and_can_commit_it() {
             other => panic!("{other:?}"),
         }
     });
-    let (gone, at) = revoked.positions().next().map(|(partition, at)| (partition.clone(), at)).expect("one goes");
-    block_on(revoked.commit_async(&gone, at - 1)).expect("it is still the first one's");
-    block_on(revoked.commit_positions_async()).expect("so it is");
+    let (gone, at) = revoked.positions().next().map(|(partition, at)| (partition.clone(), at)).expect("one is revoked");
+    block_on(revoked.commit_async(&gone, at - 1)).expect("the first member still owns it");
+    block_on(revoked.commit_positions_async()).expect("the first member still owns it");
     let mut second = second.expect("it has joined");
     settle(&mut [&mut second]);
     assert_eq!((second.position(&gone), second.committed(&gone)), (Some(2), Some(2)));
     let (kept, at) = first.positions().remove(0);
-    block_on(first.commit_offsets_async([(kept.clone(), at)])).expect("its own");
+    block_on(first.commit_offsets_async([(kept.clone(), at)])).expect("the member owns it");
     assert_eq!(first.committed(&kept), Some(2));
-    let ahead = block_on(first.commit_offsets_async([(kept, at + 1)])).expect_err("not lent yet");
+    let ahead = block_on(first.commit_offsets_async([(kept, at + 1)])).expect_err("past the position");
     assert_eq!(ahead.kind(), "commit_ahead");
 }
 
 #[test]
-fn offsets_outlive_their_group_for_as_long_as_the_broker_says_and_no_longer() {
+fn offsets_of_empty_group_expire_after_offsets_retention() {
     const DAY: Duration = Duration::from_secs(86_400);
     let clock = Clock::manual(Timestamp(1_000_000));
     let builder = || crate::support::builder_on(&crate::support::machine()).clock(clock.clone());
-    let refusal = builder().offsets_retention(Duration::from_secs(1)).open().expect_err("shorter than it can look");
+    let refusal = builder().offsets_retention(Duration::from_secs(1)).open().expect_err("below the minimum");
     assert!(refusal.to_string().contains("offsets.retention.minutes"), "{refusal}");
 
     let broker = builder().offsets_retention(3 * DAY).open().expect("a broker");
@@ -364,22 +369,26 @@ fn offsets_outlive_their_group_for_as_long_as_the_broker_says_and_no_longer() {
     drop(read("gone"));
     let names = || broker.groups().expect("listed").into_iter().map(|listing| listing.group).collect::<Vec<_>>();
     for day in 0..3 {
-        assert_eq!(broker.housekeep().expect("kept").offsets_expired, 0, "on day {day}");
+        assert_eq!(broker.housekeep().expect("housekeeping succeeds").offsets_expired, 0, "on day {day}");
         assert_eq!(names(), ["alive", "gone"]);
         clock.advance(DAY);
     }
     clock.advance(Duration::from_millis(1));
-    assert_eq!(broker.housekeep().expect("kept").offsets_expired, 1);
-    assert_eq!(names(), ["alive"], "somebody reads for it");
+    assert_eq!(broker.housekeep().expect("housekeeping succeeds").offsets_expired, 1);
+    assert_eq!(names(), ["alive"], "the group still has a member");
     drop(alive);
     broker.delete_topic("t").expect("deleted");
-    assert_eq!(broker.housekeep().expect("kept").offsets_expired, 1, "of a topic that is gone");
+    assert_eq!(
+        broker.housekeep().expect("housekeeping succeeds").offsets_expired,
+        1,
+        "the offset of the deleted topic"
+    );
 }
 
-/// P10 with threads: members that come, go, and commit only what they were lent; each record is counted by whoever's
-/// commit was taken.
+/// Guarantee P10 with threads. Members join and leave, and commit only the records that they fetched. A record is
+/// counted when its commit succeeds.
 #[test]
-fn records_are_counted_once_whoever_comes_and_goes() {
+fn each_record_is_committed_once_under_member_churn() {
     const RECORDS: u32 = 4_000;
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").partitions(8).create().expect("a topic");
@@ -399,7 +408,7 @@ fn records_are_counted_once_whoever_comes_and_goes() {
                         }
                         let Some(batch) = consumer.poll(Duration::from_millis(1)).expect("a poll") else { continue };
                         let lent: Vec<_> = batch.iter().map(|record| (record.partition(), record.offset())).collect();
-                        batch.commit().expect("its own");
+                        batch.commit().expect("the member owns the partitions");
                         let mut counted = counted.lock().expect("no panic");
                         lent.into_iter().for_each(|record| *counted.entry(record).or_default() += 1);
                     }
@@ -409,5 +418,5 @@ fn records_are_counted_once_whoever_comes_and_goes() {
     });
     let counted = counted.into_inner().expect("no panic");
     assert_eq!(counted.len(), RECORDS as usize);
-    assert_eq!(counted.values().filter(|times| **times != 1).count(), 0, "some were lent to two members");
+    assert_eq!(counted.values().filter(|times| **times != 1).count(), 0, "records were delivered to two members");
 }

@@ -1,4 +1,4 @@
-//! Backups of a broker that is at work. On the simulated machine the work happens between the backup's own writes.
+//! Backups of a running broker. On the simulated file system, the workload runs between the backup's own writes.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -22,7 +22,7 @@ fn open_copy(fs: &Simulated) -> headwater::Result<Broker> {
     builder_on(fs).data_dir(COPY).open()
 }
 
-/// A value that says its offset, and of which a small segment holds seven.
+/// Returns a value that contains `offset`. Seven such values fill a small segment.
 fn value(offset: u64) -> String {
     format!("{offset:<9000}")
 }
@@ -42,8 +42,8 @@ fn committed(broker: &Broker, topic: &str) -> u64 {
     offsets.iter().find(|commit| commit.partition.topic.as_str() == topic).expect("a commit").offset
 }
 
-/// Backs up, calls `work` before those of the backup's segment writes whose numbers are in `at`, and opens the copy.
-/// Work gives the backup more to write, so a long range reaches into its last round.
+/// Backs up the broker and opens the copy. Calls `work` before each segment write of the backup whose index is in `at`.
+/// Each call gives the backup more to copy, so a long range reaches into the backup's last round.
 fn backup_with(fs: &Simulated, broker: &Broker, at: Range<u64>, work: impl Fn() + Send + Sync + 'static) -> Broker {
     let writes = AtomicU64::new(0);
     fs.on_operation(move |_, Operation { kind, path, .. }| {
@@ -59,11 +59,11 @@ fn backup_with(fs: &Simulated, broker: &Broker, at: Range<u64>, work: impl Fn() 
 }
 
 #[test]
-fn backup_has_all_that_was_acked_and_its_commits_lie_within_its_logs() {
+fn backup_has_acked_records_and_offsets_within_its_logs() {
     for (at, burst) in [(1, 8), (3, 8), (6, 8), (9, 8), (13, 8), (16, 8), (40, 1)] {
         let fs = machine();
         let broker = open_on(&fs);
-        // One is copied before the offsets in the order of names, and one after them.
+        // In name order, one topic is copied before the offsets topic and the other after it.
         let topic = |name| broker.topic(name).segment_bytes(SMALL).retention(Retention::forever().until_consumed());
         let topics = ["Jobs", "jobs"].map(|name| topic(name).create().expect("created"));
         for topic in &topics {
@@ -76,15 +76,18 @@ fn backup_has_all_that_was_acked_and_its_commits_lie_within_its_logs() {
                 let end = (0..burst).map(|_| append(topic, "k")).max().expect("some");
                 commit(&source, topic.name().as_str(), end - 1);
             }
-            source.housekeep().expect("done");
+            source.housekeep().expect("housekeeping succeeds");
         });
         for name in ["Jobs", "jobs"] {
-            assert!(small_topic(&broker, name).offsets(0).expect("known").start > 0, "retention has deleted nothing");
+            assert!(
+                small_topic(&broker, name).offsets(0).expect("the partition exists").start > 0,
+                "retention has deleted nothing"
+            );
             let topic = copy.topic(name).open().expect("it opens");
-            let (offsets, committed) = (topic.offsets(0).expect("known"), committed(&copy, name));
+            let (offsets, committed) = (topic.offsets(0).expect("the partition exists"), committed(&copy, name));
             assert!(offsets.end >= 9 && offsets.contains(&committed), "at {at}: {committed} is not in {offsets:?}");
-            assert!(values(&topic) == offsets.clone().map(value).collect::<Vec<_>>(), "at {at}: other records");
-            assert_eq!(append(&topic, "k"), offsets.end + 1, "at {at}: the restored log takes records");
+            assert!(values(&topic) == offsets.clone().map(value).collect::<Vec<_>>(), "at {at}: the records differ");
+            assert_eq!(append(&topic, "k"), offsets.end + 1, "at {at}: the restored log accepts records");
         }
     }
 }
@@ -95,7 +98,7 @@ fn backup_during_compaction_keeps_every_key_and_resurrects_none() {
         let fs = machine();
         let broker = open_on(&fs);
         let topic =
-            broker.topic("t").segment_bytes(SMALL).cleanup_policy(CleanupPolicy::Compact).create().expect("new");
+            broker.topic("t").segment_bytes(SMALL).cleanup_policy(CleanupPolicy::Compact).create().expect("created");
         topic
             .alter(|config| (config.delete_retention, config.min_dirty_percent) = (Duration::ZERO, 0))
             .expect("altered");
@@ -109,11 +112,11 @@ fn backup_during_compaction_keeps_every_key_and_resurrects_none() {
             commit(&source, "t", end);
             assert!(source.housekeep().is_ok() && (records(&topic).len() as u64) < end, "nothing was compacted");
         });
-        let end = small_topic(&copy, "t").offsets(0).expect("known").end;
+        let end = small_topic(&copy, "t").offsets(0).expect("the partition exists").end;
         assert!(committed(&copy, "t") <= end, "at {at}: the commit is beyond {end}");
         let mut table = BTreeMap::new();
         let mut consumer = reader(&copy.topic("t").open().expect("it opens"));
-        while let Some(batch) = consumer.poll(Duration::ZERO).expect("no damage") {
+        while let Some(batch) = consumer.poll(Duration::ZERO).expect("no corruption") {
             for record in batch.iter() {
                 table.insert(record.key().expect("a key").to_vec(), record.is_tombstone());
             }
@@ -152,7 +155,7 @@ fn backup_follows_new_and_deleted_topics_queue_acks_and_named_producers() {
         for name in copy.topics().iter().filter(|name| ["doomed", "new"].contains(&name.as_str())) {
             assert_eq!(values(&small_topic(&copy, name.as_str())), ["v0"], "at {at}: {name}");
         }
-        let end = small_topic(&copy, "jobs").offsets(0).expect("known").end;
+        let end = small_topic(&copy, "jobs").offsets(0).expect("the partition exists").end;
         load(&copy);
         assert_eq!(values(&small_topic(&copy, "jobs")).len(), 3, "at {at}: each number is stored once");
         let next = take(&copy).expect("a job");
@@ -168,7 +171,7 @@ fn broker_with_records(fs: &Simulated) -> (Broker, Topic) {
 }
 
 #[test]
-fn interrupted_backup_is_refused_or_whole() {
+fn interrupted_backup_is_rejected_or_complete() {
     let fs = machine();
     let (broker, _) = broker_with_records(&fs);
     let images = Arc::new(Mutex::new(Vec::new()));
@@ -183,7 +186,7 @@ fn interrupted_backup_is_refused_or_whole() {
         .filter(|image| image.list(COPY.as_ref()).is_ok_and(|names| !names.is_empty()))
     {
         match open_copy(image) {
-            Ok(copy) => assert_eq!(values(&copy.topic("t").open().expect("it is there")), numbered(0..3)),
+            Ok(copy) => assert_eq!(values(&copy.topic("t").open().expect("opened")), numbered(0..3)),
             Err(error) => {
                 assert!(error.to_string().contains("a backup that was not finished"), "{error}");
                 refused += 1;
@@ -207,7 +210,7 @@ fn failed_backup_leaves_an_empty_target_and_can_be_repeated() {
 }
 
 #[test]
-fn backup_of_a_corrupt_log_fails_unless_damage_is_skipped() {
+fn backup_of_corrupt_log_fails_unless_corruption_is_skipped() {
     let fs = machine();
     let (broker, topic) = broker_with_records(&fs);
     let segment = segments(&fs, &topic).remove(0);
@@ -254,7 +257,7 @@ fn backup_target_must_be_empty_and_outside_the_source() {
 }
 
 #[test]
-fn backup_of_a_broker_in_memory_goes_to_the_disk_and_is_as_small_as_its_records() {
+fn backup_of_in_memory_broker_is_compact_on_disk() {
     let (dir, broker) = (directory(), Broker::in_memory().expect("it opens"));
     quick(&broker.topic("t").create().expect("created")).send(Record::new("v0")).expect("sent");
     let report = broker.backup(dir.path()).expect("backed up");
@@ -277,7 +280,7 @@ fn length_of(path: &Path) -> u64 {
 /// Reads every partition as `headwater verify` does.
 fn verify(path: &Path) {
     let directory = Directory::open(path).expect("a data directory");
-    directory.check().expect("its files belong together");
+    directory.check().expect("the files are consistent");
     for partition in directory.partitions() {
         let read = directory.read(&partition, |seen| match seen {
             Seen::Record(_) => ControlFlow::Continue(()),
@@ -308,7 +311,7 @@ fn backup_and_verify_of_a_real_directory_under_concurrent_load() {
         scope.spawn(|| {
             repeat(&|_| {
                 append(&small_topic(&broker, "passing"), "k");
-                broker.housekeep().expect("done");
+                broker.housekeep().expect("housekeeping succeeds");
                 broker.delete_topic("passing").expect("deleted");
             });
         });
@@ -320,7 +323,7 @@ fn backup_and_verify_of_a_real_directory_under_concurrent_load() {
                 verify(&target);
                 verify(&data);
                 let copy = open_dir(&target);
-                let end = small_topic(&copy, "events").offsets(0).expect("known").end;
+                let end = small_topic(&copy, "events").offsets(0).expect("the partition exists").end;
                 assert!(
                     (before..=end).contains(&committed(&copy, "events")),
                     "{before} were acked, the log ends at {end}"

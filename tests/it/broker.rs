@@ -1,5 +1,5 @@
-//! Opening a broker. What fails here in the field: a directory that is somebody else's, or another process's, is
-//! written into; or one that is fine is refused.
+//! Opening a broker. These tests guard against writing into an unrelated or locked directory, and against rejecting a
+//! valid one.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -14,7 +14,7 @@ use crate::support::{DATA, builder_on, close, directory, files, machine, open_di
 use crate::support::{small_topic, values};
 
 #[test]
-fn a_new_directory_is_made_with_those_above_it_and_opens_again_with_what_it_holds() {
+fn open_creates_parent_directories_and_reopen_keeps_data() {
     let dir = directory();
     let path = dir.path().join("a/b/c");
     let broker = open_dir(&path);
@@ -27,13 +27,13 @@ fn a_new_directory_is_made_with_those_above_it_and_opens_again_with_what_it_hold
     assert_eq!(values(&small_topic(&broker, "orders")), ["v0"]);
 }
 
-/// Who else works on the machine could read all records, and try passwords.
+/// Otherwise other users of the machine could read all records and guess passwords offline.
 #[test]
 #[cfg(unix)]
-fn what_is_made_is_for_its_owner_alone_and_what_is_there_stays_as_open_as_it_is() {
+fn new_directories_are_private_and_existing_modes_are_kept() {
     use std::os::unix::fs::PermissionsExt;
     let dir = directory();
-    let mode = |path: &str| fs::metadata(dir.path().join(path)).expect("there").permissions().mode() & 0o777;
+    let mode = |path: &str| fs::metadata(dir.path().join(path)).expect("the file exists").permissions().mode() & 0o777;
     let open = |path: &str| {
         let broker = open_dir(&dir.path().join(path));
         quick(&small_topic(&broker, "orders")).send(Record::new("v")).expect("sent");
@@ -42,13 +42,13 @@ fn what_is_made_is_for_its_owner_alone_and_what_is_there_stays_as_open_as_it_is(
     open("new");
     assert_eq!(mode("new"), 0o700);
     fs::create_dir(dir.path().join("old")).expect("made");
-    fs::set_permissions(dir.path().join("old"), fs::Permissions::from_mode(0o755)).expect("ours");
+    fs::set_permissions(dir.path().join("old"), fs::Permissions::from_mode(0o755)).expect("mode set");
     open("old");
     assert_eq!((mode("old"), mode("old/topics")), (0o755, 0o700));
 }
 
 #[test]
-fn an_empty_directory_is_taken_and_so_is_one_whose_first_opening_was_cut_short() {
+fn open_accepts_empty_or_partly_initialized_directory() {
     let dir = directory();
     close(open_dir(dir.path()));
 
@@ -60,10 +60,10 @@ fn an_empty_directory_is_taken_and_so_is_one_whose_first_opening_was_cut_short()
 }
 
 #[test]
-fn a_directory_that_is_somebody_elses_is_refused_and_left_as_it_is() {
+fn unrelated_directory_is_rejected_and_left_unchanged() {
     let dir = directory();
     fs::write(dir.path().join("photo.jpg"), "a photo").expect("written");
-    let refusal = Broker::open(dir.path()).expect_err("it is somebody else's");
+    let refusal = Broker::open(dir.path()).expect_err("not a data directory");
     assert!(matches!(&refusal, Error::NotADataDirectory { path, .. } if path == dir.path()), "{refusal}");
     assert!(refusal.to_string().contains("photo.jpg"), "{refusal}");
     assert!(!refusal.is_retriable() && !refusal.is_invalid_input(), "{refusal:?}");
@@ -72,11 +72,11 @@ fn a_directory_that_is_somebody_elses_is_refused_and_left_as_it_is() {
 
     close(open_dir(&dir.path().join("data")));
     fs::write(dir.path().join("data/note"), "mine").expect("written");
-    close(open_dir(&dir.path().join("data"))); // a stranger's file in a broker's directory is left alone
+    close(open_dir(&dir.path().join("data"))); // an unrelated file in a data directory is ignored
 }
 
 #[test]
-fn a_file_is_no_directory_nor_is_a_path_below_it() {
+fn open_rejects_a_file_and_paths_below_it() {
     let dir = directory();
     let file = dir.path().join("file");
     fs::write(&file, "content").expect("written");
@@ -88,21 +88,21 @@ fn a_file_is_no_directory_nor_is_a_path_below_it() {
 }
 
 #[test]
-fn a_broker_without_a_directory_is_refused_with_the_setting_that_is_missing() {
+fn missing_data_dir_error_names_the_setting() {
     let refusal = Broker::builder().open().expect_err("no directory");
     assert!(matches!(refusal, Error::InvalidConfig { setting: "log.dirs", .. }), "{refusal}");
     assert!(refusal.is_invalid_input());
 }
 
 #[test]
-fn what_the_system_refuses_is_said_with_operation_and_path_and_works_once_it_does_not() {
+fn io_error_on_open_names_operation_and_path() {
     let fs = machine();
     for (kind, what) in [(OpKind::CreateDir, "create"), (OpKind::Lock, "lock"), (OpKind::List, "list")] {
-        // An empty directory at least: without one there is nothing to list.
+        // The directory must exist, or there is nothing to list.
         let path = Path::new(DATA);
         headwater::fs::Fs::create_dir(&fs, path).expect("made");
         fs.fail(Fault::once(FaultKind::Eio).only(kind));
-        match builder_on(&fs).open().expect_err("the system says no") {
+        match builder_on(&fs).open().expect_err("injected I/O error") {
             Error::Io { what: said, path: at, .. } => assert!(said == what && at.starts_with(path), "{said} {at:?}"),
             other => panic!("{other}"),
         }
@@ -111,7 +111,7 @@ fn what_the_system_refuses_is_said_with_operation_and_path_and_works_once_it_doe
 }
 
 #[test]
-fn a_directory_has_one_broker_and_whatever_was_made_from_it_keeps_it() {
+fn directory_stays_locked_until_last_handle_is_dropped() {
     for is_simulated in [false, true] {
         let (dir, fs) = (directory(), machine());
         let open = || match is_simulated {
@@ -138,23 +138,23 @@ fn a_directory_has_one_broker_and_whatever_was_made_from_it_keeps_it() {
     }
 }
 
-/// Not a test by itself: another process, for the one below.
+/// Child process of `directory_is_locked_until_holding_process_dies`; not a test by itself.
 #[test]
-#[ignore = "run by a_directory_is_locked_against_other_processes_until_they_die"]
-fn another_process_holds_a_directory_until_its_input_ends() {
-    let path = std::env::var_os("HEADWATER_TEST_DIR").expect("the parent says where");
-    let broker = Broker::open(path).expect("nobody has it");
+#[ignore = "run by directory_is_locked_until_holding_process_dies"]
+fn child_process_holds_directory_until_stdin_closes() {
+    let path = std::env::var_os("HEADWATER_TEST_DIR").expect("the parent sets HEADWATER_TEST_DIR");
+    let broker = Broker::open(path).expect("the directory is unlocked");
     quick(&small_topic(&broker, "t")).send(Record::new("theirs")).expect("sent");
     let mut out = std::io::stdout();
-    writeln!(out, "\nit is open").and_then(|()| out.flush()).expect("the parent listens");
-    std::io::stdin().read_line(&mut String::new()).expect("the parent is there");
+    writeln!(out, "\nit is open").and_then(|()| out.flush()).expect("stdout is open");
+    std::io::stdin().read_line(&mut String::new()).expect("stdin is readable");
 }
 
 #[test]
-fn a_directory_is_locked_against_other_processes_until_they_die() {
+fn directory_is_locked_until_holding_process_dies() {
     let dir = directory();
     let mut child = Command::new(std::env::current_exe().expect("this program"))
-        .args(["--ignored", "--exact", "broker::another_process_holds_a_directory_until_its_input_ends"])
+        .args(["--ignored", "--exact", "broker::child_process_holds_directory_until_stdin_closes"])
         .env("HEADWATER_TEST_DIR", dir.path())
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -163,7 +163,7 @@ fn a_directory_is_locked_against_other_processes_until_they_die() {
     let lines = BufReader::new(child.stdout.take().expect("piped")).lines();
     let is_open = lines.map_while(Result::ok).any(|line| line == "it is open");
     let refused = Broker::open(dir.path());
-    child.kill().expect("it runs"); // SIGKILL: it gives nothing back by itself
+    child.kill().expect("it runs"); // SIGKILL: the child cannot release the lock itself
     child.wait().expect("it ends");
     assert!(is_open, "the other process could not open the directory");
     let Err(Error::Locked { holder, .. }) = refused else { panic!("two processes have one directory: {refused:?}") };
@@ -172,7 +172,7 @@ fn a_directory_is_locked_against_other_processes_until_they_die() {
 }
 
 #[test]
-fn files_of_a_later_version_are_refused_unread_and_left_as_they_are() {
+fn files_of_newer_version_are_rejected_and_left_unchanged() {
     let meta = |fs: &Simulated| {
         fs.corrupt("/data/meta", |bytes| {
             let text = String::from_utf8(bytes.clone()).expect("text").replacen("meta 2", "meta 3", 1);
@@ -189,13 +189,13 @@ fn files_of_a_later_version_are_refused_unread_and_left_as_they_are() {
     drop(topic);
 
     let later = fs.kill();
-    meta(&later).expect("there");
-    let before = later.read_file("/data/meta").expect("there");
-    let refusal = builder_on(&later).open().expect_err("a later meta");
+    meta(&later).expect("exists");
+    let before = later.read_file("/data/meta").expect("the file exists");
+    let refusal = builder_on(&later).open().expect_err("newer metadata version");
     assert!(matches!(&refusal, Error::UnsupportedVersion { path, found: 3, supported: 2 } if path.ends_with("meta")));
-    assert_eq!(later.read_file("/data/meta").expect("there"), before);
+    assert_eq!(later.read_file("/data/meta").expect("the file exists"), before);
 
-    // Version and checksum by hand, as a later release would write them; where the checksum lies is found out.
+    // Sets the version and checksum as a later release would. The position of the checksum is found by search.
     let bump = |bytes: &mut [u8]| {
         let holds = |at: &usize| crc32fast::hash(&bytes[..*at]).to_le_bytes() == bytes[*at..*at + 4];
         if let Some(crc_at) = (12..200).find(holds) {
@@ -211,17 +211,17 @@ fn files_of_a_later_version_are_refused_unread_and_left_as_they_are() {
     ];
     for (path, bump) in cases {
         let later = fs.kill();
-        later.corrupt(path, bump).expect("there");
-        let before = later.read_file(path).expect("there");
+        later.corrupt(path, bump).expect("the file exists");
+        let before = later.read_file(path).expect("the file exists");
         let refusal = open_on(&later).topic("t").open().expect_err("a later version");
         let Error::UnsupportedVersion { path: named, found: 3, .. } = &refusal else { panic!("{refusal}") };
         assert_eq!(named, path);
-        assert!(later.read_file(path).expect("there") == before, "{path:?} was changed");
+        assert!(later.read_file(path).expect("the file exists") == before, "{path:?} was changed");
     }
 }
 
 #[test]
-fn a_list_of_topics_that_is_damaged_is_refused_and_never_taken_for_an_empty_one() {
+fn corrupt_topic_metadata_is_rejected_not_treated_as_empty() {
     let fs = machine();
     let broker = open_on(&fs);
     small_topic(&broker, "t");
@@ -231,18 +231,18 @@ fn a_list_of_topics_that_is_damaged_is_refused_and_never_taken_for_an_empty_one(
         [|bytes| bytes.clear(), |bytes| bytes.truncate(20), |bytes| bytes[20] ^= 1, |bytes| bytes.fill(0)];
     for change in changes {
         let damaged = fs.kill();
-        damaged.corrupt("/data/meta", change).expect("there");
-        let refusal = builder_on(&damaged).open().expect_err("damaged");
+        damaged.corrupt("/data/meta", change).expect("the file exists");
+        let refusal = builder_on(&damaged).open().expect_err("corrupt");
         assert!(matches!(&refusal, Error::NotADataDirectory { reason, .. } if reason.contains("meta")), "{refusal}");
     }
 }
 
 #[test]
-fn in_memory_brokers_share_nothing_and_a_clone_is_the_same_broker() {
+fn in_memory_brokers_are_independent_and_clones_share_state() {
     let (one, other) = (Broker::in_memory().expect("a broker"), Broker::in_memory().expect("another"));
     let clone = one.clone();
     quick(&small_topic(&one, "t")).send(Record::new("v0")).expect("sent");
     drop(one);
-    assert_eq!(other.topic("t").open().expect_err("not there").kind(), "unknown_topic");
-    assert_eq!(values(&clone.topic("t").open().expect("there")), ["v0"]);
+    assert_eq!(other.topic("t").open().expect_err("does not exist").kind(), "unknown_topic");
+    assert_eq!(values(&clone.topic("t").open().expect("opened")), ["v0"]);
 }

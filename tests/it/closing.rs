@@ -1,5 +1,5 @@
-//! Ending a broker, in order or not. What fails here in the field: records that were acked are gone, or two processes
-//! write one directory, because the end of one session ran into the beginning of the next.
+//! Closing and dropping a broker. These tests guard against one session overlapping the next, which could lose acked
+//! records or let two brokers write to one directory.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +15,7 @@ use crate::support::{
     open_on, patient, quick, reader, small_topic, values,
 };
 
-/// Sends until the broker is closed or `is_over`, and returns how many were acked.
+/// Sends until the broker is closed or `is_over` is set. Returns the number of acked records.
 fn send_until_refused(topic: &headwater::Topic, partition: u32, is_over: &AtomicBool) -> usize {
     let mut producer = patient(topic, Acks::Appended);
     for number in 0.. {
@@ -36,11 +36,11 @@ fn send_until_refused(topic: &headwater::Topic, partition: u32, is_over: &Atomic
             return number;
         }
     }
-    unreachable!("the numbers do not end");
+    unreachable!("the range is unbounded");
 }
 
 #[test]
-fn a_directory_opens_at_once_after_close_with_producers_in_flight_and_has_what_was_acked() {
+fn reopen_after_close_with_sends_in_flight_keeps_acked_records() {
     let dir = directory();
     let mut acked = [0, 0];
     for _ in 0..200 {
@@ -58,17 +58,17 @@ fn a_directory_opens_at_once_after_close_with_producers_in_flight_and_has_what_w
         let log_end = || topic.metrics().iter().map(|partition| partition.records_appended).min();
         crate::support::until("both send", || log_end() > Some(3));
         close(broker);
-        // The producers may still be on their way out: the directory is free all the same.
+        // The producer threads may still be running, but the directory must already be unlocked.
         let next = Broker::open(dir.path()).expect("the directory is free at once");
         drop(next);
         for (slot, thread) in threads.into_iter().enumerate() {
-            acked[slot] = before[slot] as usize + joined("a producer hears of the end", thread);
+            acked[slot] = before[slot] as usize + joined("a producer sees the close", thread);
         }
     }
 }
 
 #[test]
-fn a_directory_opens_at_once_after_everything_was_dropped_and_has_what_was_acked() {
+fn reopen_after_dropping_all_handles_keeps_acked_records() {
     let dir = directory();
     let mut acked = 0;
     for round in 0..200_u64 {
@@ -82,9 +82,9 @@ fn a_directory_opens_at_once_after_everything_was_dropped_and_has_what_was_acked
             thread::spawn(move || send_until_refused(&topic, 0, &is_over))
         };
         crate::support::until("it sends", || topic.metrics()[0].records_appended > 3);
-        // One that lingers: the thread that would send it later must not hold the directory.
+        // The timer thread of a lingering producer must not keep the directory locked.
         let mut lingering = topic.producer_builder().linger(Duration::from_millis(1)).build().expect("a producer");
-        drop(lingering.send_nowait(Record::new("lingering")).expect("taken"));
+        drop(lingering.send_nowait(Record::new("lingering")).expect("accepted"));
         is_over.store(true, Ordering::SeqCst);
         acked = end + joined("the producer ends", thread) as u64 + 1;
         drop((broker, topic));
@@ -93,8 +93,8 @@ fn a_directory_opens_at_once_after_everything_was_dropped_and_has_what_was_acked
 }
 
 #[test]
-fn what_a_producer_holds_is_in_the_log_once_producer_and_broker_were_dropped() {
-    // The second session finds a log that was closed in order: nothing of it is marked as open yet.
+fn dropping_producer_and_broker_appends_buffered_records() {
+    // The second session finds a cleanly closed log, which is not yet marked as open.
     for acks in [Acks::Appended, Acks::Synced] {
         let fs = Simulated::memory();
         let broker = open_on(&fs);
@@ -103,7 +103,7 @@ fn what_a_producer_holds_is_in_the_log_once_producer_and_broker_were_dropped() {
 
         let broker = open_on(&fs);
         let mut producer = patient(&small_topic(&broker, "t"), acks);
-        let ticket = producer.send_nowait(Record::new("v1")).expect("taken");
+        let ticket = producer.send_nowait(Record::new("v1")).expect("accepted");
         drop(ticket);
         drop(broker);
         drop(producer);
@@ -112,12 +112,12 @@ fn what_a_producer_holds_is_in_the_log_once_producer_and_broker_were_dropped() {
 }
 
 #[test]
-fn a_ticket_waited_for_after_its_broker_was_dropped_does_not_overwrite_the_next_ones_records() {
+fn send_future_of_dropped_broker_does_not_overwrite_newer_records() {
     let fs = Simulated::memory();
     let broker = open_on(&fs);
     let mut producer = patient(&small_topic(&broker, "t"), Acks::Appended);
     producer.send(Record::new("v0")).expect("sent");
-    let ticket = producer.send_nowait(Record::new("v1")).expect("taken");
+    let ticket = producer.send_nowait(Record::new("v1")).expect("accepted");
     drop((broker, producer));
     let Ok(next) = builder_on(&fs).open() else { return };
     let topic = small_topic(&next, "t");
@@ -125,7 +125,9 @@ fn a_ticket_waited_for_after_its_broker_was_dropped_does_not_overwrite_the_next_
     quick(&topic).send(Record::new("theirs")).expect("sent");
     found.push("theirs".into());
     match ticket.wait() {
-        Ok(offset) => assert_eq!(found.get(offset as usize).map(String::as_str), Some("v1"), "acked and not there"),
+        Ok(offset) => {
+            assert_eq!(found.get(offset as usize).map(String::as_str), Some("v1"), "an acked record is missing")
+        }
         Err(refused) => assert!(refused.error.is_closed() && refused.record.is_some(), "{refused}"),
     }
     assert_eq!(values(&topic), found);
@@ -133,12 +135,12 @@ fn a_ticket_waited_for_after_its_broker_was_dropped_does_not_overwrite_the_next_
 }
 
 #[test]
-fn closing_sends_what_is_held_back_and_tells_the_tickets() {
+fn close_flushes_buffered_records_and_completes_futures() {
     let dir = directory();
     let broker = open_dir(dir.path());
     let topic = broker.topic("t").partitions(2).segment_bytes(SMALL).create().expect("a topic");
     let mut producer = patient(&topic, Acks::Synced);
-    let mut take = |value, partition| producer.send_nowait(Record::new(value).partition(partition)).expect("taken");
+    let mut take = |value, partition| producer.send_nowait(Record::new(value).partition(partition)).expect("accepted");
     let tickets = [take("v0", 0), take("v2", 1), take("v1", 0)];
     close(broker);
     assert_eq!(tickets.map(|ticket| ticket.wait().expect("on the disk")), [0, 0, 1]);
@@ -149,7 +151,7 @@ fn closing_sends_what_is_held_back_and_tells_the_tickets() {
 }
 
 #[test]
-fn how_a_session_ended_is_said_at_the_next_open() {
+fn recovery_reports_how_previous_session_ended() {
     let fs = machine();
     let ended = |fs: &Simulated| {
         let broker = open_on(fs);
@@ -165,7 +167,7 @@ fn how_a_session_ended_is_said_at_the_next_open() {
     assert_eq!(second, Ended::Closed);
     drop(broker);
     let (_broker, third) = ended(&fs);
-    assert_eq!(third, Ended::ProcessDied, "dropping is as if the process had ended");
+    assert_eq!(third, Ended::ProcessDied, "dropping counts as a process exit");
     let (_broker, fourth) = ended(&fs.kill());
     assert_eq!(fourth, Ended::ProcessDied);
     let (_broker, fifth) = ended(&fs.crash(0));
@@ -173,7 +175,7 @@ fn how_a_session_ended_is_said_at_the_next_open() {
 }
 
 #[test]
-fn a_closed_broker_refuses_everything_and_gives_the_record_back() {
+fn closed_broker_rejects_calls_and_returns_the_record() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
     let mut producer = topic.producer().expect("a producer");
@@ -199,12 +201,12 @@ fn a_closed_broker_refuses_everything_and_gives_the_record_back() {
     assert!(again.consumer("g", Start::Earliest).topics(["t"]).build().expect_err("closed").is_closed());
     assert!(again.topic("t").open().expect_err("closed").is_closed());
     assert!(again.topic("u").create().expect_err("closed").is_closed());
-    assert_eq!(topic.metrics()[0].log_end, 1, "what was refused was not sent");
+    assert_eq!(topic.metrics()[0].log_end, 1, "rejected records were not appended");
     again.close(PATIENCE).expect("closing twice is fine");
 }
 
 #[test]
-fn a_poll_that_waits_when_the_broker_is_closed_is_told() {
+fn close_wakes_waiting_poll_with_closed_error() {
     for visibility in [Visibility::Committed, Visibility::Durable] {
         for is_async in [false, true] {
             let broker = Broker::in_memory().expect("a broker");
@@ -213,49 +215,49 @@ fn a_poll_that_waits_when_the_broker_is_closed_is_told() {
             let mut consumer = topic.consumer(Start::Latest).visibility(visibility).build().expect("a consumer");
             let (started, starts) = std::sync::mpsc::channel();
             let thread = thread::spawn(move || {
-                started.send(()).expect("the test listens");
+                started.send(()).expect("the test is receiving");
                 let polled = match is_async {
                     false => consumer.poll(FOR_EVER).map(|_| ()),
                     true => block_on(consumer.poll_async()).map(|_| ()),
                 };
-                polled.expect_err("there was nothing to lend")
+                polled.expect_err("there were no records to fetch")
             });
             starts.recv().expect("the thread runs");
-            // Mostly asleep by now; if not, the test shows less and is right all the same.
+            // The thread is usually blocked by now. If it is not, the test covers less but still passes.
             (0..2000).for_each(|_| thread::yield_now());
             close(broker);
-            let error = joined(&format!("a poll that sees {visibility:?} is told"), thread);
+            let error = joined(&format!("a {visibility:?} poll sees the close"), thread);
             assert!(error.is_closed(), "{error}");
         }
     }
 }
 
 #[test]
-fn closing_waits_no_longer_than_it_was_told_and_goes_on_behind() {
+fn close_times_out_and_continues_in_background() {
     let fs = Simulated::memory();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     quick(&topic).send(Record::new("v0")).expect("sent");
     let gate = Gate::hold(&fs, OpKind::SyncData, |_| true);
     let clone = broker.clone();
-    let late = broker.close(Duration::ZERO).expect_err("the disk does not answer");
+    let late = broker.close(Duration::ZERO).expect_err("the fsync is blocked");
     assert_eq!(late.kind(), "timeout", "{late}");
     gate.until_somebody_waits();
     let refused = builder_on(&fs).open().expect_err("the directory is still being written");
     assert_eq!(refused.kind(), "locked");
-    // A second closing waits for the first: it must not give the directory away under it.
-    let late = clone.close(Duration::from_millis(1)).expect_err("the first closing has not ended");
+    // A second close waits for the first, and must not unlock the directory while the first is still running.
+    let late = clone.close(Duration::from_millis(1)).expect_err("the first close is still running");
     assert_eq!(late.kind(), "timeout", "{late}");
-    assert_eq!(builder_on(&fs).open().expect_err("still").kind(), "locked");
+    assert_eq!(builder_on(&fs).open().expect_err("still locked").kind(), "locked");
     gate.open();
-    crate::support::until("the closing goes on behind", || builder_on(&fs).open().is_ok());
+    crate::support::until("the background close ends", || builder_on(&fs).open().is_ok());
     let topic = small_topic(&open_on(&fs), "t");
     assert_eq!(values(&topic), numbered(0..1));
     assert_eq!(topic.recovery().next().expect("a partition").ended, Ended::Closed);
 }
 
 #[test]
-fn a_task_can_close_and_cancelling_it_lets_the_closing_go_on() {
+fn cancelled_close_async_continues_in_background() {
     let fs = Simulated::memory();
     let broker = open_on(&fs);
     quick(&small_topic(&broker, "t")).send(Record::new("v0")).expect("sent");
@@ -269,10 +271,10 @@ fn a_task_can_close_and_cancelling_it_lets_the_closing_go_on() {
         let waker = std::task::Waker::from(Arc::clone(&woken));
         let mut closing = std::pin::pin!(broker.close_async());
         let polled = closing.as_mut().poll(&mut std::task::Context::from_waker(&waker));
-        assert!(polled.is_pending(), "the disk does not answer");
+        assert!(polled.is_pending(), "the fsync is blocked");
     }
     gate.open();
-    crate::support::until("the closing goes on behind", || builder_on(&fs).open().is_ok());
+    crate::support::until("the background close ends", || builder_on(&fs).open().is_ok());
     assert_eq!(woken.times(), 0, "a task that was cancelled was woken");
     let topic = small_topic(&open_on(&fs), "t");
     assert_eq!((values(&topic), topic.recovery().next().expect("a partition").ended), (numbered(0..2), Ended::Closed));

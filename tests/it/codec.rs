@@ -1,4 +1,5 @@
-//! Typed topics: values go round, and what fails to be one is told with its place and its bytes, once per reading.
+//! Typed topics. Values survive a round trip, and each read reports an undecodable record once, with its position and
+//! bytes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use headwater::{Acks, Broker, Error, Record, Start, Timestamp, TypedRecord};
 
 use crate::support::{FOR_EVER, block_on, close, directory, open_dir, quick};
 
-/// Numbers in decimal; a 7 cannot be said, as there are values that JSON cannot say.
+/// Codec for decimal numbers. It fails to encode 7, as JSON fails to encode some values.
 struct Decimal;
 
 impl Codec<u32> for Decimal {
@@ -22,10 +23,10 @@ impl Codec<u32> for Decimal {
     }
 }
 
-/// A value, or the bytes of what is none and the reason.
+/// A decoded value, or the raw bytes and the error message.
 type Read = Result<Option<u32>, (Vec<u8>, String)>;
 
-/// What a reader from the start finds.
+/// Reads and decodes the topic from the start.
 fn read(topic: &headwater::Topic) -> Vec<Read> {
     let mut consumer = topic.typed(Decimal).consumer(Start::Earliest).expect("a consumer");
     let mut all = Vec::new();
@@ -39,16 +40,17 @@ fn read(topic: &headwater::Topic) -> Vec<Read> {
 }
 
 #[test]
-fn values_go_round_by_each_way_to_send_and_keep_key_headers_time_and_order() {
+fn typed_sends_preserve_value_key_headers_timestamp_and_order() {
     let dir = directory();
     let broker = open_dir(dir.path());
     let topic = broker.topic("t").partitions(3).create().expect("a topic");
     let numbers = topic.typed(Decimal);
-    let mut producer = numbers.producer_with(|builder| builder.acks(Acks::Appended).linger(FOR_EVER)).expect("one");
+    let mut producer =
+        numbers.producer_with(|builder| builder.acks(Acks::Appended).linger(FOR_EVER)).expect("a producer");
     producer.send(&0).expect("sent");
     producer.send_keyed("k", &1).expect("sent");
-    let ticket = producer.send_nowait(&2).expect("taken");
-    drop(producer.send_keyed_nowait("k", &3).expect("taken"));
+    let ticket = producer.send_nowait(&2).expect("accepted");
+    drop(producer.send_keyed_nowait("k", &3).expect("accepted"));
     let whole = TypedRecord::new(&4).key("k").header("h", b"x").timestamp(Timestamp(44)).partition(2);
     let sent = producer.clone().send_batch([whole.clone(), TypedRecord::tombstone("k").partition(2)]).expect("sent");
     assert_eq!((sent[0].partition, sent[1].offset), (2, sent[0].offset + 1));
@@ -74,7 +76,7 @@ fn values_go_round_by_each_way_to_send_and_keep_key_headers_time_and_order() {
 }
 
 #[test]
-fn null_is_none_and_nothing_is_not_null() {
+fn null_decodes_to_none_and_empty_is_not_null() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
     let mut producer = topic.typed(Bytes).producer().expect("a producer");
@@ -87,11 +89,11 @@ fn null_is_none_and_nothing_is_not_null() {
     let mut strict = topic.typed(Decimal).consumer(Start::Earliest).expect("a consumer");
     let batch = strict.poll(Duration::ZERO).expect("a poll").expect("records");
     let is_decoded: Vec<_> = batch.iter().map(|record| record.is_ok()).collect();
-    assert_eq!(is_decoded, [false, true], "nothing is no number, and a tombstone is not asked");
+    assert_eq!(is_decoded, [false, true], "an empty value is not a number, and a tombstone is not decoded");
 }
 
 #[test]
-fn a_value_that_cannot_be_said_is_refused_before_anything_is_sent() {
+fn unencodable_value_is_rejected_before_sending() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
     let mut producer = topic.typed(Decimal).producer().expect("a producer");
@@ -102,19 +104,19 @@ fn a_value_that_cannot_be_said_is_refused_before_anything_is_sent() {
     let refusal = producer.send_batch(&[6, 7, 8]).expect_err("a 7 among them");
     assert_eq!((refusal.sent, refusal.error.kind()), (vec![None; 3], "codec"));
     assert_eq!(topic.offsets(0).expect("partition 0"), 0..0);
-    // What half a value has left in the buffer goes to nobody.
+    // The partial output of the failed encoding must not leak into the next record.
     producer.send(&8).expect("sent");
     assert_eq!(read(&topic), [Ok(Some(8))]);
 }
 
 #[test]
-fn a_record_that_is_no_value_is_told_with_place_and_bytes_and_the_next_poll_goes_on() {
+fn undecodable_record_is_reported_and_next_poll_continues() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
     quick(&topic).send_batch(&["1", "one", "2"].map(Record::new)).expect("sent");
     let group = || broker.consumer("g", Start::Earliest).topics(["t"]).max_poll_records(2).build().expect("a member");
 
-    // Who returns the error has committed nothing, and the next one meets it again.
+    // A consumer that stops at the error has committed nothing, so the next consumer gets the same error.
     for _ in 0..2 {
         let mut stopping = group().typed::<u32, _>(Decimal);
         let batch = stopping.poll(Duration::ZERO).expect("a poll").expect("records");
@@ -123,17 +125,18 @@ fn a_record_that_is_no_value_is_told_with_place_and_bytes_and_the_next_poll_goes
         assert_eq!(refusal.to_string(), "offset 1 of t-0 is no value of type u32: invalid digit found in string");
         assert!(matches!(refusal, Error::Codec { .. }));
         drop(batch);
-        let batch = stopping.poll(Duration::ZERO).expect("a poll").expect("the reader itself has gone on");
+        let batch = stopping.poll(Duration::ZERO).expect("a poll").expect("the position has advanced");
         assert_eq!(batch.iter().next().and_then(|record| record.ok()?.into_value()), Some(2));
     }
-    // Who commits is past it.
+    // A commit moves the group past the undecodable record.
     let mut stopping = group().typed::<u32, _>(Decimal);
     stopping.poll(Duration::ZERO).expect("a poll").expect("records").commit().expect("committed");
     drop(stopping);
     assert_eq!(group().positions()[0].1, 2);
 
-    // Who passes over it goes on.
-    let mut passing = topic.typed(Decimal).consumer_with(Start::Earliest, |b| b.max_poll_records(1)).expect("one");
+    // A consumer that ignores the error continues with the next record.
+    let mut passing =
+        topic.typed(Decimal).consumer_with(Start::Earliest, |b| b.max_poll_records(1)).expect("a consumer");
     let mut seen = Vec::new();
     while let Some(batch) = passing.poll(Duration::ZERO).expect("a poll") {
         for record in &batch {
@@ -144,7 +147,7 @@ fn a_record_that_is_no_value_is_told_with_place_and_bytes_and_the_next_poll_goes
 }
 
 #[test]
-fn one_codec_serves_many_threads_also_one_of_which_only_the_trait_is_known() {
+fn dyn_codec_is_shared_between_threads() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
     let codec: Arc<dyn Codec<u32>> = Arc::new(Decimal);
@@ -155,7 +158,7 @@ fn one_codec_serves_many_threads_also_one_of_which_only_the_trait_is_known() {
             scope.spawn(move || {
                 let mut producer = numbers.producer_with(|builder| builder.acks(Acks::Appended)).expect("a producer");
                 for number in 0..100 {
-                    drop(producer.send_nowait(&(100 + 100 * thread + number)).expect("taken"));
+                    drop(producer.send_nowait(&(100 + 100 * thread + number)).expect("accepted"));
                 }
                 producer.close(FOR_EVER).expect("closed");
             });
@@ -167,11 +170,11 @@ fn one_codec_serves_many_threads_also_one_of_which_only_the_trait_is_known() {
 }
 
 #[test]
-fn text_and_bytes_read_each_others_topics_as_far_as_they_can() {
+fn utf8_codec_reads_bytes_only_if_valid() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
     let (mut text, mut bytes) =
-        (topic.typed(Utf8).producer().expect("one"), topic.typed(Bytes).producer().expect("one"));
+        (topic.typed(Utf8).producer().expect("a producer"), topic.typed(Bytes).producer().expect("a producer"));
     text.send(&"Grüße".to_owned()).expect("sent");
     bytes.send(&vec![0xff]).expect("sent");
     let mut consumer = topic.typed(Utf8).consumer(Start::Earliest).expect("a consumer");
@@ -183,7 +186,7 @@ fn text_and_bytes_read_each_others_topics_as_far_as_they_can() {
 
 #[cfg(all(feature = "json", feature = "postcard"))]
 #[test]
-fn what_serde_knows_goes_round_as_json_and_as_postcard() {
+fn serde_values_round_trip_as_json_and_postcard() {
     use headwater::codec::{Json, Postcard};
 
     #[derive(Clone, PartialEq, Debug, serde::Serialize, serde::Deserialize)]
@@ -194,24 +197,25 @@ fn what_serde_knows_goes_round_as_json_and_as_postcard() {
     }
     let order = Order { customer: 9, items: vec!["tea".into(), "cup".into()], note: None };
     let broker = Broker::in_memory().expect("a broker");
-    let (json, small) = (broker.topic("json").create().expect("one"), broker.topic("small").create().expect("one"));
-    json.typed(Json).producer().expect("one").send(&order).expect("sent");
-    small.typed(Postcard).producer().expect("one").send(&order).expect("sent");
+    let (json, small) =
+        (broker.topic("json").create().expect("created"), broker.topic("small").create().expect("created"));
+    json.typed(Json).producer().expect("a producer").send(&order).expect("sent");
+    small.typed(Postcard).producer().expect("a producer").send(&order).expect("sent");
 
-    let mut consumer = json.typed::<Order, _>(Json).consumer(Start::Earliest).expect("one");
+    let mut consumer = json.typed::<Order, _>(Json).consumer(Start::Earliest).expect("a consumer");
     let batch = consumer.poll(Duration::ZERO).expect("a poll").expect("records");
-    let record = batch.iter().next().expect("one").expect("an order");
+    let record = batch.iter().next().expect("a record").expect("an order");
     assert_eq!(record.value(), Some(&order));
     assert_eq!(record.untyped().value(), br#"{"customer":9,"items":["tea","cup"],"note":null}"#);
 
-    let mut consumer = small.typed::<Order, _>(Postcard).consumer(Start::Earliest).expect("one");
+    let mut consumer = small.typed::<Order, _>(Postcard).consumer(Start::Earliest).expect("a consumer");
     let batch = consumer.poll(Duration::ZERO).expect("a poll").expect("records");
-    let record = batch.iter().next().expect("one").expect("an order");
+    let record = batch.iter().next().expect("a record").expect("an order");
     assert_eq!((record.value(), record.untyped().value().len()), (Some(&order), 11));
 
-    // The other's bytes are none of ours.
-    let mut consumer = small.typed::<Order, _>(Json).consumer(Start::Earliest).expect("one");
+    // Postcard bytes do not decode as JSON.
+    let mut consumer = small.typed::<Order, _>(Json).consumer(Start::Earliest).expect("a consumer");
     let batch = consumer.poll(Duration::ZERO).expect("a poll").expect("records");
-    let refused = batch.iter().next().expect("one").expect_err("not JSON");
+    let refused = batch.iter().next().expect("a record").expect_err("not JSON");
     assert!(refused.to_string().starts_with("offset 0 of small-0 is no value of type it::codec::"), "{refused}");
 }

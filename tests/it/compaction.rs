@@ -1,6 +1,6 @@
-//! Compacted topics: what is kept, and what readers see. What fails here in the field: a value that was the last of its
-//! key and is gone, a key that was deleted and is back, a reader that stands still before offsets that are not there
-//! any more, and damage that passes for compaction.
+//! Compacted topics: which records are kept, and what consumers see. These tests guard against losing the latest value
+//! of a key, resurrecting a deleted key, a consumer that stalls at removed offsets, and corruption that is mistaken for
+//! compaction.
 
 mod deadlines;
 mod transactions;
@@ -23,7 +23,7 @@ use crate::support::{
 const START: Timestamp = Timestamp(1_700_000_000_000);
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// As it was sent or read: offset, key, value.
+/// Offset, key and value of a record.
 type Kept = (u64, Vec<u8>, Option<Vec<u8>>);
 
 fn clocked(fs: &Simulated) -> (Clock, BrokerBuilder) {
@@ -31,7 +31,7 @@ fn clocked(fs: &Simulated) -> (Clock, BrokerBuilder) {
     (clock.clone(), builder_on(fs).clock(clock))
 }
 
-/// Small segments, compacted whenever there is anything to compact.
+/// Returns a configuration with small segments that are compacted as soon as any record is dirty.
 fn eager() -> TopicConfig {
     let mut config = TopicConfig::default();
     config.segment_bytes = SMALL;
@@ -46,7 +46,7 @@ fn eager_topic(broker: &Broker) -> Topic {
     broker.topic("t").config(eager()).open_or_create().expect("the topic opens")
 }
 
-/// What a reader finds from `start` on.
+/// Reads all records from `start` on.
 fn read_from(topic: &Topic, start: Start) -> Vec<Kept> {
     let mut consumer = topic.consumer(start).build().expect("a consumer");
     let mut read = Vec::new();
@@ -67,7 +67,7 @@ fn offsets(kept: &[Kept]) -> Vec<u64> {
     kept.iter().map(|(offset, ..)| *offset).collect()
 }
 
-/// Where each key stands for somebody who has read all this.
+/// Returns the latest value of each key after applying the records in order.
 fn state(kept: &[Kept]) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let mut state = BTreeMap::new();
     for (_, key, value) in kept {
@@ -79,7 +79,7 @@ fn state(kept: &[Kept]) -> BTreeMap<Vec<u8>, Vec<u8>> {
     state
 }
 
-/// Sends values of 1,000 bytes, `count` of them, with the keys in turn; so 60 of them fill a segment.
+/// Sends `count` values of 1,000 bytes, cycling through the keys. About 60 values fill a segment.
 fn send_in_turn(topic: &Topic, keys: &[&str], count: usize) {
     let mut producer = topic.producer().expect("a producer");
     for (number, key) in keys.iter().cycle().take(count).enumerate() {
@@ -88,7 +88,7 @@ fn send_in_turn(topic: &Topic, keys: &[&str], count: usize) {
     }
 }
 
-/// Sends records of another kind until the segment that is written to is another one.
+/// Sends filler records with other keys, enough to roll the active segment.
 fn roll(topic: &Topic) {
     let mut producer = topic.producer().expect("a producer");
     for number in 0..5 {
@@ -98,13 +98,13 @@ fn roll(topic: &Topic) {
 }
 
 fn housekeep(broker: &Broker) -> Housekept {
-    broker.housekeep().expect("kept")
+    broker.housekeep().expect("housekeeping succeeds")
 }
 
-// ── What stays ──
+// ── Records that are kept ──
 
 #[test]
-fn the_last_record_of_each_key_stays_where_it_is_and_the_others_go() {
+fn compaction_keeps_last_record_of_each_key_at_its_offset() {
     let fs = machine();
     let broker = clocked(&fs).1.open().expect("opens");
     let topic = eager_topic(&broker);
@@ -122,44 +122,44 @@ fn the_last_record_of_each_key_stays_where_it_is_and_the_others_go() {
     assert_eq!(segments(&fs, &topic).len(), 2);
     let last = after.iter().take_while(|record| record.0 < after.last().expect("some").0).count();
     assert!(last < 70, "{last} records are left");
-    assert!(after.iter().all(|record| before.contains(record)), "each is where it was");
+    assert!(after.iter().all(|record| before.contains(record)), "records keep their offsets");
     assert_eq!(state(&after), state(&before));
-    let sealed = after.iter().position(|record| record.0 > after[0].0 + 2).expect("the last segment is as it was");
+    let sealed = after.iter().position(|record| record.0 > after[0].0 + 2).expect("the active segment is unchanged");
     assert_eq!(sealed, 3, "one record of each key: {:?}", offsets(&after[..6]));
-    assert_eq!(topic.offsets(0).expect("partition 0"), 0..300, "the log begins and ends where it did");
+    assert_eq!(topic.offsets(0).expect("partition 0"), 0..300, "the start and end offsets are unchanged");
     let nothing = housekeep(&broker);
     assert_eq!((nothing.segments_compacted, nothing.records_compacted), (0, 0), "there is nothing left to do");
 
     close(broker);
     let broker = clocked(&fs).1.open().expect("opens");
     assert_eq!(read(&eager_topic(&broker)), after);
-    assert_eq!(housekeep(&broker).segments_compacted, 0, "what was compacted is known after a restart");
+    assert_eq!(housekeep(&broker).segments_compacted, 0, "compaction progress survives a restart");
 }
 
 #[test]
-fn a_record_without_a_key_is_refused_where_keys_decide() {
+fn compacted_topic_rejects_record_without_key() {
     let broker = Broker::in_memory().expect("opens");
     let topic = eager_topic(&broker);
     let mut producer = topic.producer().expect("a producer");
-    let refused: SendError<'_> = producer.send(Record::new(b"no key")).expect_err("refused");
+    let refused: SendError<'_> = producer.send(Record::new(b"no key")).expect_err("rejected");
     assert!(matches!(*refused.error, Error::InvalidRecord { .. }), "{refused}");
     assert!(refused.to_string().contains("without a key, in t"), "{refused}");
     assert!(producer.send_nowait(Record::new(b"no key")).is_err());
     let both = [Record::new(b"a").key(b"k"), Record::new(b"no key")];
-    assert!(producer.send_batch(&both).expect_err("refused").sent.iter().all(Option::is_none));
+    assert!(producer.send_batch(&both).expect_err("rejected").sent.iter().all(Option::is_none));
     assert!(producer.send_if_next_offset(0, 0, Record::new(b"no key")).is_err());
     let mut named = topic.producer_builder().build_idempotent("n").expect("a producer");
     assert!(named.send(1, Record::new(b"no key")).is_err());
     assert_eq!(topic.offsets(0).expect("partition 0"), 0..0);
-    producer.send(Record::new(b"").key(b"")).expect("an empty key is one");
+    producer.send(Record::new(b"").key(b"")).expect("an empty key is a valid key");
 }
 
 #[test]
-fn records_without_a_key_from_before_the_topic_was_compacted_stay() {
+fn keyless_records_from_before_compaction_was_enabled_are_kept() {
     let broker = clocked(&machine()).1.open().expect("opens");
     let mut config = eager();
     config.cleanup_policy = CleanupPolicy::Delete;
-    let topic = broker.topic("t").config(config).create().expect("new");
+    let topic = broker.topic("t").config(config).create().expect("created");
     let mut producer = topic.producer().expect("a producer");
     for _ in 0..3 {
         producer.send(Record::new(b"no key")).expect("sent");
@@ -172,7 +172,7 @@ fn records_without_a_key_from_before_the_topic_was_compacted_stay() {
 }
 
 #[test]
-fn a_tombstone_stays_for_its_time_and_its_key_never_comes_back() {
+fn tombstone_expires_after_delete_retention_and_key_stays_deleted() {
     let fs = machine();
     let (clock, builder) = clocked(&fs);
     let broker = builder.open().expect("opens");
@@ -183,20 +183,20 @@ fn a_tombstone_stays_for_its_time_and_its_key_never_comes_back() {
     producer.send(Record::new(b"another").key(b"other").timestamp(Timestamp(9))).expect("sent");
     roll(&topic);
     assert!(housekeep(&broker).records_compacted >= 1);
-    assert_eq!(offsets(&read(&topic))[..2], [1, 2], "the tombstone is for those who have seen the value");
+    assert_eq!(offsets(&read(&topic))[..2], [1, 2], "the tombstone is kept for consumers that read the value");
     let times = |topic: &Topic| -> Vec<i64> {
         let mut consumer = reader(topic);
         let batch = consumer.poll(Duration::ZERO).expect("a poll").expect("a batch");
         batch.iter().map(|record| record.timestamp().0).take(2).collect()
     };
-    assert_eq!(times(&topic), [7, 9], "its date is nobody's timestamp");
+    assert_eq!(times(&topic), [7, 9], "the delete horizon does not change record timestamps");
 
     clock.advance(HOUR - Duration::from_millis(1));
     assert_eq!(housekeep(&broker).segments_compacted, 0);
     assert_eq!(offsets(&read(&topic))[..2], [1, 2]);
     clock.advance(Duration::from_millis(1));
     assert_eq!(housekeep(&broker).records_compacted, 1);
-    assert_eq!(offsets(&read(&topic))[0], 2, "its time has come, although nothing new was sent");
+    assert_eq!(offsets(&read(&topic))[0], 2, "the tombstone expires without new writes");
     assert_eq!(times(&topic)[0], 9);
     assert_eq!(housekeep(&broker).segments_compacted, 0);
     close(broker);
@@ -205,7 +205,7 @@ fn a_tombstone_stays_for_its_time_and_its_key_never_comes_back() {
 }
 
 #[test]
-fn the_clock_of_a_tombstone_starts_with_the_compaction_that_first_meets_it() {
+fn tombstone_retention_starts_at_first_compaction() {
     let fs = machine();
     let (clock, builder) = clocked(&fs);
     let broker = builder.open().expect("opens");
@@ -215,22 +215,22 @@ fn the_clock_of_a_tombstone_starts_with_the_compaction_that_first_meets_it() {
     roll(&topic);
     clock.advance(24 * HOUR);
     housekeep(&broker);
-    assert_eq!(offsets(&read(&topic))[0], 0, "however old it is");
+    assert_eq!(offsets(&read(&topic))[0], 0, "the first compaction keeps even an old tombstone");
     clock.advance(HOUR);
     housekeep(&broker);
     assert_eq!(offsets(&read(&topic))[0], 1);
 }
 
 #[test]
-fn young_records_and_a_little_dirt_are_left_alone() {
+fn compaction_respects_min_lag_and_dirty_ratio() {
     let fs = machine();
     let (clock, builder) = clocked(&fs);
     let broker = builder.open().expect("opens");
     let mut config = eager();
     (config.min_dirty_percent, config.min_compaction_lag) = (50, HOUR);
-    let topic = broker.topic("t").config(config).create().expect("new");
+    let topic = broker.topic("t").config(config).create().expect("created");
     send_in_turn(&topic, &["a"], 200);
-    assert_eq!(housekeep(&broker).segments_compacted, 0, "all of it is young");
+    assert_eq!(housekeep(&broker).segments_compacted, 0, "all records are within the minimum lag");
     clock.advance(2 * HOUR);
     send_in_turn(&topic, &["b"], 1);
     assert_eq!(housekeep(&broker).segments_compacted, 3);
@@ -238,7 +238,7 @@ fn young_records_and_a_little_dirt_are_left_alone() {
     send_in_turn(&topic, &keys.iter().map(String::as_str).collect::<Vec<_>>(), 200);
     clock.advance(2 * HOUR);
     housekeep(&broker);
-    assert!(read(&topic).len() >= 200, "they stay, and are clean by then");
+    assert!(read(&topic).len() >= 200, "records with distinct keys are kept");
     send_in_turn(&topic, &["a"], 80);
     clock.advance(2 * HOUR);
     assert_eq!(housekeep(&broker).segments_compacted, 0, "a segment or two of five are dirty");
@@ -248,7 +248,7 @@ fn young_records_and_a_little_dirt_are_left_alone() {
 }
 
 #[test]
-fn what_is_too_much_for_the_memory_is_compacted_in_several_passes() {
+fn keys_exceeding_memory_limit_are_compacted_in_several_passes() {
     let fs = machine();
     let broker = clocked(&fs).1.compaction_memory(0).open().expect("opens");
     let topic = eager_topic(&broker);
@@ -276,7 +276,7 @@ fn what_is_too_much_for_the_memory_is_compacted_in_several_passes() {
 }
 
 #[test]
-fn small_neighbours_become_one_segment() {
+fn small_adjacent_segments_are_merged() {
     let fs = machine();
     let broker = clocked(&fs).1.open().expect("opens");
     let topic = eager_topic(&broker);
@@ -285,7 +285,7 @@ fn small_neighbours_become_one_segment() {
         send_in_turn(&topic, &keys.iter().map(String::as_str).collect::<Vec<_>>(), 80);
         housekeep(&broker);
     }
-    let bytes = |path: &std::path::PathBuf| fs.read_file(path).expect("there").len() as u64;
+    let bytes = |path: &std::path::PathBuf| fs.read_file(path).expect("the file exists").len() as u64;
     let sizes: Vec<u64> = segments(&fs, &topic).iter().map(bytes).collect();
     assert!(sizes.len() <= 3, "{sizes:?}");
     assert!(sizes.iter().all(|size| *size <= SMALL), "{sizes:?}");
@@ -295,7 +295,7 @@ fn small_neighbours_become_one_segment() {
 // ── Readers ──
 
 #[test]
-fn a_reader_in_the_middle_goes_on_and_what_it_was_lent_stays() {
+fn compaction_preserves_consumer_progress_and_borrowed_records() {
     let fs = machine();
     let broker = clocked(&fs).1.open().expect("opens");
     let topic = eager_topic(&broker);
@@ -316,7 +316,7 @@ fn a_reader_in_the_middle_goes_on_and_what_it_was_lent_stays() {
     assert!(segments(&fs, &topic).len() == 2);
     let records: Vec<_> = batch.iter().map(|record| (record.offset(), record.value().to_vec())).collect();
     for (offset, value) in records {
-        assert_eq!(all[offset as usize].2.as_deref(), Some(&value[..]), "a lent record changed");
+        assert_eq!(all[offset as usize].2.as_deref(), Some(&value[..]), "a borrowed record changed");
     }
     let expected = read(&topic);
     for (consumer, first) in &mut consumers {
@@ -337,7 +337,7 @@ fn reader_of(topic: &Topic, first: u64) -> headwater::Consumer {
 }
 
 #[test]
-fn offsets_and_times_that_are_gone_lead_to_what_comes_next() {
+fn start_at_removed_offset_or_timestamp_finds_next_record() {
     let fs = machine();
     let broker = clocked(&fs).1.open().expect("opens");
     let topic = eager_topic(&broker);
@@ -361,7 +361,7 @@ fn offsets_and_times_that_are_gone_lead_to_what_comes_next() {
 }
 
 #[test]
-fn a_reader_comes_to_the_end_of_what_it_may_see_also_where_a_gap_is_there() {
+fn consumer_reaches_high_watermark_across_trailing_gap() {
     let fs = machine();
     let broker = clocked(&fs).1.open().expect("opens");
     let mut config = eager();
@@ -377,7 +377,7 @@ fn a_reader_comes_to_the_end_of_what_it_may_see_also_where_a_gap_is_there() {
     producer.send(Record::tombstone(b"k")).expect("the last of its segment");
     crate::support::quick(&topic).send(bulk("e")).expect("sent");
     drop((producer, topic, broker));
-    // A crash that leaves the second segment, and nothing in it.
+    // Finds a crash after which the second segment exists but is empty.
     let (fs, broker, topic) = (0..500)
         .map(|seed| {
             let fs = fs.crash(seed);
@@ -386,11 +386,11 @@ fn a_reader_comes_to_the_end_of_what_it_may_see_also_where_a_gap_is_there() {
             (fs, broker, topic)
         })
         .find(|(fs, _, topic)| segments(fs, topic).len() == 2 && topic.offsets(0).expect("partition 0").end == 6)
-        .expect("one crash in many does that");
+        .expect("some seed leaves an empty second segment");
     housekeep(&broker);
     housekeep(&broker);
     assert_eq!(offsets(&read(&topic)), [1, 2, 3, 4], "the tombstone has expired");
-    // The next record is not on the disk.
+    // The next record is appended but not fsynced.
     crate::support::quick(&topic).send(bulk("e")).expect("sent");
     housekeep(&broker);
     assert_eq!(offsets(&read(&topic)), [1, 2, 3, 4, 6]);
@@ -400,12 +400,12 @@ fn a_reader_comes_to_the_end_of_what_it_may_see_also_where_a_gap_is_there() {
     assert!(durable.poll(Duration::ZERO).expect("a poll").is_none());
     assert_eq!((durable.position(&partition_of("t", 0)), durable.lag()), (Some(6), 0));
     topic.producer().expect("a producer").send(bulk("f")).expect("sent");
-    assert_eq!(durable.poll(PATIENCE).expect("a poll").expect("news").len(), 2);
+    assert_eq!(durable.poll(PATIENCE).expect("a poll").expect("new records").len(), 2);
     assert_eq!(fs.files().iter().filter(|path| path.to_string_lossy().ends_with(".swap")).count(), 0);
 }
 
 #[test]
-fn frames_that_are_lost_from_a_compacted_segment_are_damage_and_not_compaction() {
+fn lost_frames_in_compacted_segment_are_reported_as_corruption() {
     let fs = machine();
     let broker = clocked(&fs).1.open().expect("opens");
     let topic = eager_topic(&broker);
@@ -415,20 +415,21 @@ fn frames_that_are_lost_from_a_compacted_segment_are_damage_and_not_compaction()
     let kept = read(&topic);
     close(broker);
     let file = segments(&fs, &topic)[0].clone();
-    let len = fs.read_file(&file).expect("there").len();
+    let len = fs.read_file(&file).expect("the file exists").len();
     assert!(len > 40_000, "{len} bytes");
     for at in [4096, 4096 + 8, 20_000, len - 600] {
         let fs = fs.kill();
-        fs.corrupt(&file, |bytes| bytes[at..(at + 512).min(len)].fill(0)).expect("there");
+        fs.corrupt(&file, |bytes| bytes[at..(at + 512).min(len)].fill(0)).expect("the file exists");
         let opened = builder_on(&fs).open().expect("opens");
         let topic = eager_topic(&opened);
         let refused = std::iter::from_fn({
             let mut consumer = reader(&topic);
             move || Some(consumer.poll(Duration::ZERO).map(|batch| batch.is_some()))
         });
-        let refused = refused.take(200).find_map(Result::err).unwrap_or_else(|| panic!("byte {at}: nobody saw it"));
+        let refused =
+            refused.take(200).find_map(Result::err).unwrap_or_else(|| panic!("byte {at}: corruption not detected"));
         assert!(matches!(refused, Error::Damaged(_)), "byte {at}: {refused}");
-        opened.housekeep().expect("what is damaged is left alone");
+        opened.housekeep().expect("compaction skips the corrupt segment");
         drop(topic);
         close(opened);
 
@@ -438,17 +439,17 @@ fn frames_that_are_lost_from_a_compacted_segment_are_damage_and_not_compaction()
         assert!(left.len() < kept.len() && left.iter().all(|record| kept.contains(record)), "byte {at}");
         assert!(topic.metrics()[0].offsets_skipped > 0, "byte {at}");
     }
-    // A file that is gone leaves a gap, too.
+    // A truncated file also leaves a gap.
     let first_of_next = |topic: &Topic| segments(&fs, topic).len();
     assert!(first_of_next(&topic) >= 2);
-    fs.corrupt(&file, |bytes| bytes.truncate(len - 4096)).expect("there");
+    fs.corrupt(&file, |bytes| bytes.truncate(len - 4096)).expect("the file exists");
     let opened = builder_on(&fs).open().expect("opens");
     let mut consumer = reader(&eager_topic(&opened));
-    let refused = (0..200).find_map(|_| consumer.poll(Duration::ZERO).map(drop).err()).expect("it is seen");
+    let refused = (0..200).find_map(|_| consumer.poll(Duration::ZERO).map(drop).err()).expect("corruption is detected");
     assert!(matches!(refused, Error::Damaged(_)), "{refused}");
 }
 
-// ── Random lives ──
+// ── Randomized runs ──
 
 #[derive(Clone)]
 struct Random(u64);
@@ -460,7 +461,7 @@ impl Random {
     }
 }
 
-/// What a tombstone of each key was sent at which offset, and every record there ever was.
+/// Every record that was sent, including tombstones, in offset order.
 #[derive(Default)]
 struct Model {
     sent: Vec<Kept>,
@@ -513,7 +514,7 @@ impl Model {
 }
 
 #[test]
-fn after_any_life_a_reader_knows_of_each_key_what_was_sent_last() {
+fn random_runs_preserve_last_value_of_each_key() {
     for seed in 0..40 {
         let mut random = Random(seed);
         let mut fs = machine();
@@ -545,7 +546,7 @@ fn after_any_life_a_reader_knows_of_each_key_what_was_sent_last() {
                     model.check(&topic, seed);
                 }
             }
-            // A reader that was there meanwhile, never an hour late, has come to the same.
+            // Drains the consumer that was reading during compaction. Its offsets must still be strictly increasing.
             while let Some(batch) = behind.poll(Duration::ZERO).expect("a poll") {
                 seen.extend(batch.iter().map(|record| {
                     let owned = record.to_owned_record();
@@ -578,10 +579,10 @@ fn after_any_life_a_reader_knows_of_each_key_what_was_sent_last() {
     }
 }
 
-// ── Bad days ──
+// ── Failures and races ──
 
 #[test]
-fn a_disk_that_fails_in_the_middle_costs_no_record_and_the_next_session_goes_on() {
+fn io_error_during_compaction_loses_no_record() {
     let fs = machine();
     let broker = clocked(&fs).1.open().expect("opens");
     let topic = eager_topic(&broker);
@@ -618,7 +619,7 @@ fn a_disk_that_fails_in_the_middle_costs_no_record_and_the_next_session_goes_on(
 }
 
 #[test]
-fn a_broker_that_goes_away_stops_its_compaction_and_leaves_the_names_alone() {
+fn close_stops_compaction_before_further_renames() {
     let fs = machine();
     for kind in [OpKind::SyncData, OpKind::Rename] {
         let fs = fs.kill();
@@ -630,7 +631,7 @@ fn a_broker_that_goes_away_stops_its_compaction_and_leaves_the_names_alone() {
         let clone = broker.clone();
         let compaction = std::thread::spawn(move || clone.housekeep());
         gate.until_somebody_waits();
-        // A name that is being changed is waited for, and no other.
+        // Close waits for a rename in progress, but not for any other compaction I/O.
         let closing = std::thread::spawn(move || broker.close(PATIENCE));
         if kind == OpKind::SyncData {
             until("the broker is closed", || closing.is_finished());
@@ -646,7 +647,7 @@ fn a_broker_that_goes_away_stops_its_compaction_and_leaves_the_names_alone() {
         gate.open();
         drop(joined("the compaction ends", compaction));
         if kind == OpKind::SyncData {
-            assert_eq!(names_changed(), before_the_end, "it tries nothing on what is another's");
+            assert_eq!(names_changed(), before_the_end, "the old compaction changed the next broker's files");
             assert_eq!(read(&topic), before);
         }
         assert_eq!(state(&read(&topic)), state(&before), "{kind:?}");
@@ -657,7 +658,7 @@ fn a_broker_that_goes_away_stops_its_compaction_and_leaves_the_names_alone() {
 }
 
 #[test]
-fn a_long_compaction_holds_up_neither_retention_nor_the_disk_budget() {
+fn long_compaction_blocks_neither_retention_nor_disk_budget() {
     for budget in [None, Some(16 * SMALL)] {
         let fs = Simulated::memory();
         let mut builder = builder_on(&fs).housekeeping_interval(Duration::from_millis(2));
@@ -671,19 +672,19 @@ fn a_long_compaction_holds_up_neither_retention_nor_the_disk_budget() {
         gate.until_somebody_waits();
 
         let retention = if budget.is_some() { Retention::bytes(1 << 30) } else { Retention::bytes(0) };
-        let other = broker.topic("other").segment_bytes(SMALL).retention(retention).create().expect("new");
+        let other = broker.topic("other").segment_bytes(SMALL).retention(retention).create().expect("created");
         let mut producer = other.producer().expect("a producer");
-        until("old segments go while a compaction stands still", || {
-            // With a budget there may be no room for a moment.
+        until("old segments are deleted while compaction is blocked", || {
+            // With a disk budget, a send may fail briefly for lack of space.
             let _ = producer.send(Record::new(&[b'x'; 10_000]));
             other.offsets(0).expect("partition 0").start > 0
         });
         gate.open();
-        until("the compaction goes on", || read(&compacted).len() < 150);
+        until("the compaction resumes", || read(&compacted).len() < 150);
     }
 }
 
-/// Deletes records while a compaction stands before an operation of this kind on its file.
+/// Deletes records while a compaction is blocked before an operation of `kind` on its output file.
 fn delete_during(kind: OpKind, is_to_end_first: bool) {
     let fs = machine();
     let broker = clocked(&fs).1.open().expect("opens");
@@ -699,7 +700,7 @@ fn delete_during(kind: OpKind, is_to_end_first: bool) {
         until("the deletion ends", || deletion.is_finished());
     }
     gate.open();
-    joined("the compaction", compaction).expect("kept");
+    joined("the compaction", compaction).expect("housekeeping succeeds");
     assert_eq!(joined("the deletion", deletion).expect("deleted"), 150);
     for _ in 0..2 {
         let left = read(&topic);
@@ -715,15 +716,15 @@ fn delete_during(kind: OpKind, is_to_end_first: bool) {
 }
 
 #[test]
-fn records_that_are_deleted_while_a_compaction_runs_stay_deleted() {
-    // What it was to replace has gone when it comes to that.
+fn records_deleted_during_compaction_stay_deleted() {
+    // The input segments are deleted before the compaction replaces them.
     delete_during(OpKind::SyncData, true);
-    // It is about to be replaced, and goes after that.
+    // The deletion starts during the replacement and takes effect after it.
     delete_during(OpKind::Rename, false);
 }
 
 #[test]
-fn a_producer_is_known_by_its_last_batch_also_where_its_records_are_gone() {
+fn producer_sequence_survives_compaction_of_its_records() {
     let fs = machine();
     let broker = clocked(&fs).1.open().expect("opens");
     let topic = eager_topic(&broker);
@@ -738,22 +739,22 @@ fn a_producer_is_known_by_its_last_batch_also_where_its_records_are_gone() {
     assert_eq!(read(&topic).iter().filter(|record| record.2.as_deref() == Some(b"early")).count(), 0);
     drop((named, other));
     close(broker);
-    // The snapshots are lost: what the log has must do.
+    // Destroys the producer snapshots, so that the state must be rebuilt from the log.
     for snapshot in files(&fs, &topic, ".producers") {
-        fs.corrupt(&snapshot, |bytes| bytes.fill(0)).expect("there");
+        fs.corrupt(&snapshot, |bytes| bytes.fill(0)).expect("the file exists");
     }
     let broker = clocked(&fs).1.open().expect("opens");
     let topic = eager_topic(&broker);
     let mut named = topic.producer_builder().build_idempotent("loader").expect("a producer");
-    assert_eq!(named.last_sequence(0).expect("asked"), Some(50));
-    named.send(50, Record::new(b"again").key(b"k")).expect("answered");
-    assert_eq!(state(&read(&topic)).get(&b"k"[..]), None, "it was there already");
+    assert_eq!(named.last_sequence(0).expect("the last sequence"), Some(50));
+    named.send(50, Record::new(b"again").key(b"k")).expect("accepted as a duplicate");
+    assert_eq!(state(&read(&topic)).get(&b"k"[..]), None, "the duplicate was not appended");
     named.send(51, Record::new(b"late").key(b"k")).expect("sent");
     assert_eq!(state(&read(&topic))[&b"k"[..]], b"late");
 }
 
 #[test]
-fn the_superseded_last_record_of_an_idempotent_producer_is_removed_whole() {
+fn superseded_last_record_of_idempotent_producer_is_removed() {
     let fs = machine();
     let broker = clocked(&fs).1.open().expect("opens");
     let topic = eager_topic(&broker);
@@ -772,13 +773,13 @@ fn the_superseded_last_record_of_an_idempotent_producer_is_removed_whole() {
         let broker = clocked(&fs).1.open().expect("opens");
         for name in ["first", "second", "third"] {
             let named = eager_topic(&broker).producer_builder().build_idempotent(name).expect("a producer");
-            assert_eq!(named.last_sequence(0).expect("asked"), Some(9), "{name}");
+            assert_eq!(named.last_sequence(0).expect("the last sequence"), Some(9), "{name}");
         }
     }
 }
 
 #[test]
-fn a_deleted_key_does_not_come_back_when_retention_overtakes_a_compaction() {
+fn deleted_key_stays_deleted_when_retention_overtakes_compaction() {
     let fs = machine();
     let (clock, builder) = clocked(&fs);
     let broker = builder.open().expect("opens");
@@ -800,7 +801,7 @@ fn a_deleted_key_does_not_come_back_when_retention_overtakes_a_compaction() {
     gate.until_somebody_waits();
     topic.delete_records_before(0, 4).expect("deleted");
     gate.open();
-    joined("the compaction", compaction).expect("kept");
+    joined("the compaction", compaction).expect("housekeeping succeeds");
     for _ in 0..2 {
         clock.advance(HOUR);
         housekeep(&broker);
@@ -810,7 +811,7 @@ fn a_deleted_key_does_not_come_back_when_retention_overtakes_a_compaction() {
 }
 
 #[test]
-fn a_compacted_topic_that_has_filled_the_disk_or_spent_the_budget_makes_room_again() {
+fn compaction_frees_space_when_disk_or_budget_is_full() {
     let fs = machine();
     let builders = [builder_on(&fs).disk_budget(6 * SMALL), builder_on(&fs).min_free_bytes(2 * SMALL)];
     for (builder, capacity) in builders.into_iter().zip([u64::MAX, 8 * SMALL]) {
@@ -819,17 +820,17 @@ fn a_compacted_topic_that_has_filled_the_disk_or_spent_the_budget_makes_room_aga
         let topic = eager_topic(&broker);
         let mut producer = topic.producer().expect("a producer");
         let mut send = || producer.send(Record::new(&[b'x'; 10_000]).key("k")).map_err(|refused| refused.error);
-        let refused = (0..100).find_map(|_| send().err()).expect("there is no more room");
+        let refused = (0..100).find_map(|_| send().err()).expect("the disk fills up");
         assert!(refused.is_full(), "{refused}");
-        assert!(broker.housekeep().expect("kept").segments_compacted > 0);
-        send().expect("there is room again");
+        assert!(broker.housekeep().expect("housekeeping succeeds").segments_compacted > 0);
+        send().expect("space was freed");
         broker.delete_topic("t").expect("deleted");
         close(broker);
     }
 }
 
 #[test]
-fn a_topic_that_ends_in_a_tombstone_loses_it_and_keeps_its_end_offset() {
+fn trailing_tombstone_expires_and_log_end_offset_is_kept() {
     let fs = machine();
     let (clock, builder) = clocked(&fs);
     let broker = builder.open().expect("a broker");
@@ -837,18 +838,18 @@ fn a_topic_that_ends_in_a_tombstone_loses_it_and_keeps_its_end_offset() {
     let mut producer = topic.producer().expect("a producer");
     producer.send(Record::new("v").key("k")).expect("sent");
     producer.send(Record::tombstone(b"k")).expect("sent");
-    // The segment is sealed for its age, and compacted; then the tombstone's time comes.
+    // The segment is rolled by age and compacted. Then the tombstone expires.
     for _ in 0..3 {
         clock.advance(8 * 24 * HOUR);
-        broker.housekeep().expect("kept");
+        broker.housekeep().expect("housekeeping succeeds");
     }
     let mut consumer = reader(&topic);
     assert!(consumer.poll(Duration::ZERO).expect("a poll").is_none());
     assert_eq!((consumer.position(&partition_of("t", 0)), consumer.lag()), (Some(2), 0));
     let before = fs.operations();
-    assert_eq!(broker.housekeep().expect("kept"), Housekept::default());
-    assert_eq!(fs.operations(), before, "it writes although there is nothing to do");
+    assert_eq!(broker.housekeep().expect("housekeeping succeeds"), Housekept::default());
+    assert_eq!(fs.operations(), before, "idle housekeeping did I/O");
     producer.send(Record::new("v").key("other")).expect("sent");
-    broker.housekeep().expect("kept");
+    broker.housekeep().expect("housekeeping succeeds");
     assert_eq!(offsets(&read(&topic)), [2]);
 }

@@ -1,5 +1,5 @@
-//! Reading. What fails here in the field: a consumer begins elsewhere than it was told, passes over records or lends
-//! them twice, is not woken, or holds bytes that change under it.
+//! Consumers. These tests guard against a wrong start position, skipped or duplicated records, missed wake-ups, and
+//! borrowed bytes that change.
 
 use std::sync::Arc;
 use std::task::{Context, Waker};
@@ -14,20 +14,21 @@ use crate::support::{
     open_on, partition_of, patient, quick, reader, segments, small_topic, values,
 };
 
-/// The first offset that a consumer with this start is lent, and its position before.
+/// Returns the initial position of a consumer that starts at `start`, and the offset of the first record that it
+/// receives.
 fn first(topic: &Topic, start: Start) -> (Offset, Option<Offset>) {
     let mut consumer = topic.consumer(start).build().expect("a consumer");
-    let position = consumer.position(&partition_of("t", 0)).expect("it reads the partition");
+    let position = consumer.position(&partition_of("t", 0)).expect("the partition is assigned");
     (position, drain(&mut consumer).first().map(|record| record.offset))
 }
 
 #[test]
-fn a_consumer_begins_where_it_was_told() {
+fn consumer_begins_at_configured_start() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = small_topic(&broker, "t");
     assert_eq!(first(&topic, Start::Earliest), (0, None));
     assert_eq!(first(&topic, Start::Latest), (0, None));
-    assert_eq!(first(&topic, Start::Offset(0)), (0, None), "the end of an empty log is in it");
+    assert_eq!(first(&topic, Start::Offset(0)), (0, None), "the end offset of an empty log is valid");
     assert_eq!(first(&topic, Start::Timestamp(Timestamp(0))), (0, None));
     let batch: Vec<_> = numbered(0..10);
     quick(&topic).send_batch(&batch.iter().map(Record::new).collect::<Vec<_>>()).expect("sent");
@@ -44,12 +45,12 @@ fn a_consumer_begins_where_it_was_told() {
 }
 
 #[test]
-fn a_start_by_time_finds_the_first_record_of_that_time_or_later_however_they_are_ordered() {
+fn timestamp_start_finds_first_match_among_unordered_timestamps() {
     let dir = directory();
     let broker = open_dir(dir.path());
     let topic = small_topic(&broker, "t");
     let mut producer = quick(&topic);
-    // Over several segments; most in order, some late by much, some early, several alike.
+    // Spans several segments. Most timestamps are in order, some are far too low or too high, and several are equal.
     let filler = [b'x'; 1000];
     let times: Vec<i64> = (0..400)
         .map(|number| match number % 50 {
@@ -78,7 +79,7 @@ fn a_start_by_time_finds_the_first_record_of_that_time_or_later_however_they_are
 }
 
 #[test]
-fn a_poll_lends_no_more_than_it_was_told_and_a_batch_may_be_lent_in_parts() {
+fn poll_respects_record_and_byte_limits() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = small_topic(&broker, "t");
     let all = numbered(0..25);
@@ -100,7 +101,7 @@ fn a_poll_lends_no_more_than_it_was_told_and_a_batch_may_be_lent_in_parts() {
     assert_eq!(read, (0..25).collect::<Vec<_>>());
     assert!(consumer.poll(Duration::ZERO).expect("a poll").is_none());
 
-    // By bytes: a batch is begun only below the limit, and one at least is lent.
+    // With a byte limit, a poll starts another batch only while below the limit, and always returns at least one.
     let mut consumer = topic.consumer(Start::Earliest).max_poll_bytes(1).build().expect("a consumer");
     let lens: Vec<_> = (0..3).map(|_| consumer.poll(Duration::ZERO).expect("a poll").expect("records").len()).collect();
     assert_eq!(lens, [10, 10, 5]);
@@ -109,13 +110,13 @@ fn a_poll_lends_no_more_than_it_was_told_and_a_batch_may_be_lent_in_parts() {
         (topic.consumer(Start::Earliest).max_poll_records(0), "max.poll.records"),
         (topic.consumer(Start::Earliest).max_poll_bytes(0), "fetch.max.bytes"),
     ] {
-        let refusal = builder.build().expect_err("nothing at a time");
+        let refusal = builder.build().expect_err("a zero limit is invalid");
         assert!(matches!(&refusal, Error::InvalidConfig { setting: named, .. } if *named == setting), "{refusal}");
     }
 }
 
 #[test]
-fn the_default_poll_lends_at_most_500_records() {
+fn default_poll_returns_at_most_500_records() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
     let all = vec![Record::new("v"); 1200];
@@ -126,7 +127,7 @@ fn the_default_poll_lends_at_most_500_records() {
 }
 
 #[test]
-fn a_seek_into_a_batch_that_is_partly_lent_begins_exactly_there() {
+fn seek_into_partly_fetched_batch_resumes_at_exact_offset() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = small_topic(&broker, "t");
     let all = numbered(0..10);
@@ -139,31 +140,31 @@ fn a_seek_into_a_batch_that_is_partly_lent_begins_exactly_there() {
     };
     assert_eq!(next(&mut consumer), Some(vec![0, 1, 2]));
     for (to, expected) in [(1, vec![1, 2, 3]), (4, vec![4, 5, 6]), (8, vec![8, 9]), (0, vec![0, 1, 2])] {
-        consumer.seek(&place, to).expect("in the log");
+        consumer.seek(&place, to).expect("a valid offset");
         assert_eq!((consumer.position(&place), consumer.lag()), (Some(to), 10 - to));
         assert_eq!(next(&mut consumer), Some(expected));
     }
-    // Into another batch, with this one partly lent.
+    // Seeks into another batch while the current one is partly consumed.
     quick(&topic).send_batch(&vec![Record::new("v"); 5]).expect("sent");
     assert_eq!(next(&mut consumer), Some(vec![3, 4, 5]));
-    consumer.seek(&place, 12).expect("in the log");
+    consumer.seek(&place, 12).expect("a valid offset");
     assert_eq!(next(&mut consumer), Some(vec![12, 13, 14]));
-    consumer.seek(&place, 1).expect("in the log");
+    consumer.seek(&place, 1).expect("a valid offset");
     assert_eq!(next(&mut consumer), Some(vec![1, 2, 3]));
-    consumer.seek(&place, 15).expect("the end is in the log");
+    consumer.seek(&place, 15).expect("the end offset is valid");
     assert_eq!(next(&mut consumer), None);
-    let refusal = consumer.seek(&place, 16).expect_err("beyond");
+    let refusal = consumer.seek(&place, 16).expect_err("past the end");
     assert!(matches!(refusal, Error::OffsetOutOfRange { offset: 16, first: 0, end: 15, .. }), "{refusal}");
-    assert_eq!(consumer.position(&place), Some(15), "a refused seek moves nothing");
+    assert_eq!(consumer.position(&place), Some(15), "a rejected seek keeps the position");
     for stranger in [partition_of("t", 1), partition_of("u", 0)] {
-        let refusal = consumer.seek(&stranger, 0).expect_err("it does not read that");
+        let refusal = consumer.seek(&stranger, 0).expect_err("not assigned");
         assert!(matches!(&refusal, Error::NotAssigned { partition } if *partition == stranger), "{refusal}");
         assert_eq!((consumer.position(&stranger), consumer.partition_lag(&stranger)), (None, None));
     }
 }
 
 #[test]
-fn several_topics_are_read_in_turn_and_each_partition_in_order() {
+fn partitions_are_polled_round_robin_and_in_order() {
     let broker = Broker::in_memory().expect("a broker");
     let one = broker.topic("one").partitions(2).create().expect("a topic");
     let two = broker.topic("two").create().expect("a topic");
@@ -172,7 +173,7 @@ fn several_topics_are_read_in_turn_and_each_partition_in_order() {
         quick(&one).send(Record::new(&value).partition(number % 2)).expect("sent");
         quick(&two).send(Record::new(&value)).expect("sent");
     }
-    let topics = ["one", "two", "one"]; // twice is once
+    let topics = ["one", "two", "one"]; // the duplicate is ignored
     let builder = broker.consumer("g", Start::Earliest).topics(topics).max_poll_records(5);
     let mut consumer = builder.build().expect("a consumer");
     let names: Vec<_> = consumer.positions().iter().map(|(partition, _)| partition.to_string()).collect();
@@ -199,27 +200,27 @@ fn several_topics_are_read_in_turn_and_each_partition_in_order() {
     assert!(matches!(&refusal, Error::UnknownTopic { topic } if topic == "none"), "{refusal}");
     let refusal = broker.consumer("h", Start::Earliest).build().expect_err("no topic");
     assert!(matches!(refusal, Error::InvalidConfig { .. }), "{refusal}");
-    let wrong = broker.consumer("h", Start::Earliest).topics(["no/ne"]).build().expect_err("no name");
+    let wrong = broker.consumer("h", Start::Earliest).topics(["no/ne"]).build().expect_err("invalid name");
     assert_eq!(wrong.kind(), "invalid_name");
 }
 
 #[test]
-fn a_poll_waits_and_is_woken_by_a_send_from_another_thread() {
+fn waiting_poll_is_woken_by_send_from_another_thread() {
     for visibility in [Visibility::Committed, Visibility::Durable] {
         let dir = directory();
         let broker = open_dir(dir.path());
         let topic = broker.topic("t").partitions(3).segment_bytes(SMALL).create().expect("a topic");
         let mut consumer = topic.consumer(Start::Latest).visibility(visibility).build().expect("a consumer");
-        assert!(consumer.poll(Duration::from_millis(1)).expect("a poll").is_none(), "nothing is there");
+        assert!(consumer.poll(Duration::from_millis(1)).expect("a poll").is_none(), "the topic is empty");
         let rounds = 200;
         let (lent, told) = std::sync::mpsc::channel();
         let thread = thread::spawn(move || {
             for round in 0..rounds {
                 let batch = match round % 2 {
-                    0 => consumer.poll(FOR_EVER).expect("a poll").expect("for ever is long enough"),
+                    0 => consumer.poll(FOR_EVER).expect("a poll").expect("the poll does not time out"),
                     _ => block_on(consumer.poll_async()).expect("a poll"),
                 };
-                lent.send(batch.len()).expect("the test listens");
+                lent.send(batch.len()).expect("the test is receiving");
             }
         });
         let mut producer = topic.producer().expect("a producer");
@@ -232,7 +233,7 @@ fn a_poll_waits_and_is_woken_by_a_send_from_another_thread() {
 }
 
 #[test]
-fn a_poll_of_a_task_is_woken_once_and_leaves_the_positions_when_cancelled() {
+fn async_poll_is_woken_once_and_is_cancel_safe() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
     let mut consumer = reader(&topic);
@@ -246,12 +247,12 @@ fn a_poll_of_a_task_is_woken_once_and_leaves_the_positions_when_cancelled() {
     }
     assert_eq!(consumer.position(&partition_of("t", 0)), Some(0), "cancelled after it was woken");
     quick(&topic).send(Record::new("v1")).expect("sent");
-    assert_eq!(woken.times(), 1, "a cancelled poll is woken");
+    assert_eq!(woken.times(), 1, "a cancelled poll was woken");
     assert_eq!(block_on(consumer.poll_async()).expect("a poll").len(), 2);
 }
 
 #[test]
-fn a_durable_consumer_sees_nothing_that_a_power_cut_could_take() {
+fn durable_consumer_sees_only_fsynced_records() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(SMALL).flush_interval(None).create().expect("a topic");
@@ -265,17 +266,21 @@ fn a_durable_consumer_sees_nothing_that_a_power_cut_could_take() {
         assert_eq!(drain(&mut durable), [], "round {round}: not on the disk");
         assert_eq!((durable.lag(), drain(&mut committed).len()), (0, 1));
         let latest = topic.consumer(Start::Latest).visibility(Visibility::Durable).build().expect("a consumer");
-        assert_eq!(latest.positions()[0].1, 2 * round, "the end as it sees it");
+        assert_eq!(latest.positions()[0].1, 2 * round, "the latest offset is the flushed offset");
         synced.send(Record::new(&format!("v{}", 2 * round + 1))).expect("sent");
         read.extend(drain(&mut durable).into_iter().map(|record| record.value));
-        assert_eq!(values(&small_topic(&open_on(&fs.crash(0)), "t")), read, "what was read is there for ever");
+        assert_eq!(
+            values(&small_topic(&open_on(&fs.crash(0)), "t")),
+            read,
+            "records that were read survive a power cut"
+        );
         drain(&mut committed);
     }
     assert_eq!(read, numbered(0..40));
 }
 
 #[test]
-fn what_is_lent_stays_as_it_is_while_the_log_rolls_on() {
+fn borrowed_records_stay_valid_while_segments_roll() {
     let dir = directory();
     let broker = open_dir(dir.path());
     let topic = small_topic(&broker, "t");
@@ -290,7 +295,8 @@ fn what_is_lent_stays_as_it_is_while_the_log_rolls_on() {
     for number in 10..1_000 {
         producer.send(Record::new(&value(number))).expect("sent");
     }
-    topic.producer().expect("a producer").send(Record::new("synced")).expect("sent"); // segments are put to rest
+    // the fsync lets the log release its sealed segments
+    topic.producer().expect("a producer").send(Record::new("synced")).expect("sent");
     for (number, lent) in (0..).zip(&first) {
         assert_eq!(*lent, value(number).as_bytes());
     }
@@ -300,20 +306,20 @@ fn what_is_lent_stays_as_it_is_while_the_log_rolls_on() {
 }
 
 #[test]
-fn a_record_can_be_taken_out_of_its_batch() {
+fn owned_record_outlives_its_batch() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = small_topic(&broker, "t");
     quick(&topic).send(Record::new("v0").key("k").header("h", "1").timestamp(Timestamp(3))).expect("sent");
     let mut consumer = reader(&topic);
     let batch = consumer.poll(Duration::ZERO).expect("a poll").expect("records");
-    // As the doc of `RecordView` says it, on what the iterator gives.
+    // Converts an item of the iterator, as the documentation of `RecordView` describes.
     let owned: headwater::OwnedRecord = batch.iter().next().map(|record| record.to_owned_record()).expect("one");
     drop(batch);
     assert_eq!((owned.key, owned.value, owned.timestamp), (Some(b"k".to_vec()), Some(b"v0".to_vec()), Timestamp(3)));
 }
 
 #[test]
-fn a_consumer_without_a_group_has_nowhere_to_commit_to() {
+fn commit_without_group_fails() {
     let fs = machine();
     let topic = small_topic(&open_on(&fs), "t");
     quick(&topic).send(Record::new("v0")).expect("sent");
@@ -322,14 +328,14 @@ fn a_consumer_without_a_group_has_nowhere_to_commit_to() {
     let syncs = fs.operations_of(OpKind::SyncData);
     let refusal = consumer.poll(Duration::ZERO).expect("a poll").expect("records").commit().expect_err("no group");
     assert!(matches!(refusal, Error::NoGroup), "{refusal}");
-    assert_eq!(fs.operations_of(OpKind::SyncData), syncs, "and costs nothing");
-    consumer.seek(&partition_of("t", 0), 0).expect("in the log");
+    assert_eq!(fs.operations_of(OpKind::SyncData), syncs, "the failed commit does no fsync");
+    consumer.seek(&partition_of("t", 0), 0).expect("a valid offset");
     let batch = consumer.poll(Duration::ZERO).expect("a poll").expect("records");
     assert!(matches!(block_on(batch.commit_async()).expect_err("no group"), Error::NoGroup));
 }
 
 #[test]
-fn a_segment_that_cannot_be_opened_for_a_moment_is_said_and_read_at_the_next_poll() {
+fn poll_reports_transient_open_error_and_then_succeeds() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
@@ -349,13 +355,13 @@ fn a_segment_that_cannot_be_opened_for_a_moment_is_said_and_read_at_the_next_pol
 }
 
 #[test]
-fn a_slow_reader_holds_no_producer_back() {
+fn slow_consumer_does_not_block_producer() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = small_topic(&broker, "t");
     let mut slow = reader(&topic);
     let mut producer = patient(&topic, Acks::Appended);
     for value in numbered(0..20_000) {
-        drop(producer.send_nowait(Record::new(&value)).expect("taken"));
+        drop(producer.send_nowait(Record::new(&value)).expect("accepted"));
     }
     producer.flush().expect("flushed");
     assert_eq!(slow.lag(), 20_000);

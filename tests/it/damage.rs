@@ -1,5 +1,5 @@
-//! Stored bytes that are not what was written. What fails here in the field: wrong bytes are taken for records, good
-//! ones are lost with the bad, or nobody can say which are missing.
+//! Corrupt segment files. These tests guard against returning corrupt bytes as records, losing intact records along
+//! with corrupt ones, and failing to report which offsets are lost.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -12,14 +12,15 @@ use crate::support::{
     DATA, SMALL, builder_on, close, directory, machine, open_on, partition_of, reader, segments, small_topic,
 };
 
-/// Records of each batch.
+/// Number of records in each batch.
 const BATCH: usize = 3;
 
 fn value(offset: u64) -> String {
     format!("{offset:0>700}")
 }
 
-/// A machine with a topic `t` over several sealed segments, closed in order; and the segments.
+/// Writes several segments of topic `t` and closes the broker. Returns the file system, the segment paths and the
+/// number of records.
 fn written() -> (Simulated, Vec<PathBuf>, u64) {
     let fs = machine();
     let broker = open_on(&fs);
@@ -42,7 +43,8 @@ fn base(segment: &Path) -> u64 {
     stem.parse().expect("a base offset")
 }
 
-/// What a consumer is lent, each value checked, until there is no more or an error.
+/// Polls until the end of the log or an error, and checks each value. Returns the offsets read, the skipped ranges and
+/// the error.
 fn read(consumer: &mut Consumer) -> (Vec<u64>, Vec<Damage>, Option<Error>) {
     let (mut offsets, mut skipped) = (Vec::new(), Vec::new());
     loop {
@@ -51,17 +53,20 @@ fn read(consumer: &mut Consumer) -> (Vec<u64>, Vec<Damage>, Option<Error>) {
             Err(error) => return (offsets, skipped, Some(error)),
             Ok(Some(batch)) => {
                 for record in &batch {
-                    assert_eq!(record.value(), value(record.offset()).as_bytes(), "false data");
+                    assert_eq!(record.value(), value(record.offset()).as_bytes(), "corrupt data was returned");
                     offsets.push(record.offset());
                 }
                 skipped.extend_from_slice(batch.skipped());
-                assert!(!batch.is_empty() || !batch.skipped().is_empty(), "a batch of nothing");
+                assert!(
+                    !batch.is_empty() || !batch.skipped().is_empty(),
+                    "a batch has neither records nor skipped ranges"
+                );
             }
         }
     }
 }
 
-/// The offsets that damage has taken, none of them beyond the end.
+/// Returns the offsets in the corrupt ranges, and asserts that no range extends past `end`.
 #[track_caller]
 fn lost_of<'a>(damages: impl IntoIterator<Item = &'a Damage>, end: u64, what: &str) -> BTreeSet<u64> {
     let all = damages.into_iter().flat_map(|damage| {
@@ -76,9 +81,9 @@ fn opened(fs: &Simulated, on_damage: OnDamage) -> Broker {
 }
 
 #[test]
-fn refused_damage_names_file_place_and_offsets_and_a_seek_goes_on_behind_it() {
+fn corruption_error_names_location_and_seek_skips_it() {
     let (fs, segments, count) = written();
-    fs.corrupt(&segments[1], |bytes| bytes[20_000] ^= 0x10).expect("there");
+    fs.corrupt(&segments[1], |bytes| bytes[20_000] ^= 0x10).expect("the file exists");
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     let mut consumer = reader(&topic);
@@ -86,21 +91,25 @@ fn refused_damage_names_file_place_and_offsets_and_a_seek_goes_on_behind_it() {
     let Some(Error::Damaged(damage)) = error else { panic!("{error:?}") };
     let Damage { partition, path, position, from, to, reason } = (*damage).clone();
     assert_eq!((&partition, &path), (&partition_of("t", 0), &segments[1]));
-    assert_eq!((before, to - from), ((0..from).collect(), BATCH as u64), "one batch, and all before it was lent");
+    assert_eq!(
+        (before, to - from),
+        ((0..from).collect(), BATCH as u64),
+        "one batch is lost, and all before it were read"
+    );
     assert!((17_000..=20_000).contains(&position) && !reason.is_empty(), "{position} {reason}");
     let text = damage.to_string();
     assert!(text.contains(&format!("offsets {from} to {to}")) && text.contains("OnDamage::Skip"), "{text}");
-    // It is said as often as it is met, and the position stays before it.
+    // Every poll returns the error again, and the position stays before the corrupt batch.
     for _ in 0..3 {
         assert_eq!(consumer.position(&partition), Some(from));
-        let again = consumer.poll(Duration::ZERO).expect_err("still damaged");
+        let again = consumer.poll(Duration::ZERO).expect_err("still corrupt");
         assert!(matches!(&again, Error::Damaged(same) if *same == damage) && again.is_damaged(), "{again}");
     }
-    consumer.seek(&partition, to).expect("in the log");
+    consumer.seek(&partition, to).expect("a valid offset");
     let (after, _, error) = read(&mut consumer);
     assert_eq!(after, (to..count).collect::<Vec<_>>());
     assert!(error.is_none(), "{error:?}");
-    // It takes records as before, and a later start does not meet the damage.
+    // The partition still accepts records, and a consumer that starts after the corrupt batch gets no error.
     topic.producer().expect("a producer").send(Record::new(&value(count))).expect("sent");
     let mut later = topic.consumer(Start::Offset(to + 4)).build().expect("a consumer");
     assert_eq!(read(&mut later).0, (to + 4..=count).collect::<Vec<_>>());
@@ -108,10 +117,10 @@ fn refused_damage_names_file_place_and_offsets_and_a_seek_goes_on_behind_it() {
 }
 
 #[test]
-fn skipped_damage_is_counted_exactly_and_said_with_the_batch_behind_it() {
+fn skipped_corruption_is_counted_and_reported_with_next_batch() {
     let (fs, segments, count) = written();
-    fs.corrupt(&segments[0], |bytes| bytes[4096 + 100] ^= 1).expect("there");
-    fs.corrupt(&segments[2], |bytes| bytes[30_000..36_000].fill(0)).expect("there");
+    fs.corrupt(&segments[0], |bytes| bytes[4096 + 100] ^= 1).expect("the file exists");
+    fs.corrupt(&segments[2], |bytes| bytes[30_000..36_000].fill(0)).expect("the file exists");
     let broker = opened(&fs, OnDamage::Skip);
     let topic = small_topic(&broker, "t");
     let (offsets, skipped, error) = read(&mut reader(&topic));
@@ -123,13 +132,13 @@ fn skipped_damage_is_counted_exactly_and_said_with_the_batch_behind_it() {
     assert_eq!(
         (all, offsets.len() + missing.len()),
         ((0..count).collect(), count as usize),
-        "each is one or the other"
+        "each offset is either read or skipped"
     );
     assert!(offsets.is_sorted());
     assert_eq!(topic.metrics()[0].offsets_skipped, missing.len() as u64);
     read(&mut reader(&topic));
     assert_eq!(topic.metrics()[0].offsets_skipped, 2 * missing.len() as u64, "each reader counts");
-    // Who begins in the middle of what is lost has lost only the rest of it.
+    // For a consumer that starts inside a corrupt range, only the rest of the range is reported.
     let lost = skipped[1].from..skipped[1].to;
     let mut consumer = topic.consumer(Start::Offset(lost.start + 1)).build().expect("a consumer");
     let (offsets, skipped, _) = read(&mut consumer);
@@ -138,15 +147,16 @@ fn skipped_damage_is_counted_exactly_and_said_with_the_batch_behind_it() {
 }
 
 #[test]
-fn damage_at_the_very_end_is_said_with_an_empty_batch_and_the_log_goes_on() {
+fn corruption_at_log_end_is_reported_with_empty_batch() {
     let (fs, segments, count) = written();
     let last = segments.last().expect("a segment");
     let from = base(last);
-    fs.corrupt(last, |bytes| bytes[4096..].iter_mut().step_by(64).for_each(|byte| *byte ^= 1)).expect("there");
+    fs.corrupt(last, |bytes| bytes[4096..].iter_mut().step_by(64).for_each(|byte| *byte ^= 1))
+        .expect("the file exists");
     let broker = opened(&fs, OnDamage::Skip);
     let topic = small_topic(&broker, "t");
     let mut consumer = topic.consumer(Start::Offset(from)).build().expect("a consumer");
-    let batch = consumer.poll(Duration::ZERO).expect("a poll").expect("damage is news too");
+    let batch = consumer.poll(Duration::ZERO).expect("a poll").expect("a batch reports the corruption");
     assert_eq!((batch.len(), batch.skipped().len()), (0, 1));
     assert_eq!((batch.skipped()[0].from, batch.skipped()[0].to), (from, count));
     drop(batch);
@@ -157,9 +167,9 @@ fn damage_at_the_very_end_is_said_with_an_empty_batch_and_the_log_goes_on() {
 }
 
 #[test]
-fn quarantine_skips_and_keeps_a_copy_of_the_file_as_it_was_found() {
+fn quarantine_skips_corruption_and_copies_the_file() {
     let (fs, segments, count) = written();
-    fs.corrupt(&segments[1], |bytes| bytes[20_000] ^= 0x10).expect("there");
+    fs.corrupt(&segments[1], |bytes| bytes[20_000] ^= 0x10).expect("the file exists");
     let broker = opened(&fs, OnDamage::Quarantine);
     let topic = small_topic(&broker, "t");
     for _ in 0..2 {
@@ -169,13 +179,14 @@ fn quarantine_skips_and_keeps_a_copy_of_the_file_as_it_was_found() {
     }
     let copies = quarantined(&fs);
     assert_eq!(copies.len(), 1, "{copies:?}");
-    let (copy, original) = (fs.read_file(&copies[0]).expect("there"), fs.read_file(&segments[1]).expect("there"));
-    assert!(copy == original, "the copy is not what was found");
+    let (copy, original) =
+        (fs.read_file(&copies[0]).expect("the file exists"), fs.read_file(&segments[1]).expect("the file exists"));
+    assert!(copy == original, "the copy differs from the corrupt file");
     let name = copies[0].to_string_lossy().into_owned();
     assert!(name.contains("t-0") && name.contains(&format!("{:020}", base(&segments[1]))), "{name}");
     assert_eq!(quarantined(&fs.crash(0)).len(), 1, "the copy survives a power cut");
 
-    // The same on a disk.
+    // Quarantine also works on the real file system.
     let dir = directory();
     let broker = Broker::open(dir.path()).expect("a broker");
     let topic = small_topic(&broker, "t");
@@ -183,16 +194,16 @@ fn quarantine_skips_and_keeps_a_copy_of_the_file_as_it_was_found() {
     let segment = dir.path().join("topics").join(format!("{}-0/{:020}.log", topic.id(), 0));
     drop(topic);
     close(broker);
-    let mut bytes = std::fs::read(&segment).expect("there");
+    let mut bytes = std::fs::read(&segment).expect("the file exists");
     bytes[4096 + 90] ^= 1;
     std::fs::write(&segment, &bytes).expect("written");
     let builder = Broker::builder().data_dir(dir.path()).on_damage(OnDamage::Quarantine);
     let topic = small_topic(&builder.open().expect("a broker"), "t");
     assert_eq!(read(&mut reader(&topic)).1.len(), 1);
-    let copies: Vec<_> = std::fs::read_dir(dir.path().join("quarantine")).expect("there").collect();
+    let copies: Vec<_> = std::fs::read_dir(dir.path().join("quarantine")).expect("the directory exists").collect();
     assert_eq!(copies.len(), 1);
     let copy = std::fs::read(copies[0].as_ref().expect("an entry").path()).expect("a copy");
-    assert!(copy == bytes, "the copy is not what was found");
+    assert!(copy == bytes, "the copy differs from the corrupt file");
 }
 
 fn quarantined(fs: &Simulated) -> Vec<PathBuf> {
@@ -200,13 +211,13 @@ fn quarantined(fs: &Simulated) -> Vec<PathBuf> {
 }
 
 #[test]
-fn a_segment_that_cannot_be_opened_at_all_is_damage_of_exactly_its_offsets() {
+fn unreadable_segment_is_reported_with_its_exact_offsets() {
     type Break = fn(&Simulated, &Path);
     let breaks: [(&str, Break); 4] = [
-        ("header", |fs, path| fs.corrupt(path, |bytes| bytes[30] ^= 1).expect("there")),
-        ("zeros", |fs, path| fs.corrupt(path, |bytes| bytes.fill(0)).expect("there")),
-        ("empty", |fs, path| fs.corrupt(path, Vec::clear).expect("there")),
-        ("missing", |fs, path| headwater::fs::Fs::remove(fs, path).expect("there")),
+        ("header", |fs, path| fs.corrupt(path, |bytes| bytes[30] ^= 1).expect("the file exists")),
+        ("zeros", |fs, path| fs.corrupt(path, |bytes| bytes.fill(0)).expect("the file exists")),
+        ("empty", |fs, path| fs.corrupt(path, Vec::clear).expect("the file exists")),
+        ("missing", |fs, path| headwater::fs::Fs::remove(fs, path).expect("removed")),
     ];
     for (what, break_it) in breaks {
         for on_damage in [OnDamage::Refuse, OnDamage::Skip, OnDamage::Quarantine] {
@@ -223,7 +234,7 @@ fn a_segment_that_cannot_be_opened_at_all_is_damage_of_exactly_its_offsets() {
                     assert_eq!(damage.from..damage.to, lost, "{what}");
                     assert_eq!(damage.path, segments[1], "{what}");
                     assert_eq!(consumer.position(&partition_of("t", 0)), Some(lost.start), "{what}");
-                    consumer.seek(&partition_of("t", 0), damage.to).expect("in the log");
+                    consumer.seek(&partition_of("t", 0), damage.to).expect("a valid offset");
                     offsets.extend(read(&mut consumer).0);
                 }
                 _ => {
@@ -247,23 +258,23 @@ fn a_segment_that_cannot_be_opened_at_all_is_damage_of_exactly_its_offsets() {
 }
 
 #[test]
-fn a_start_by_time_passes_over_damage_where_reading_does() {
+fn timestamp_start_skips_corruption_under_skip_policy() {
     for break_header in [false, true] {
         let (fs, segments, count) = written();
         let at = if break_header { 30 } else { 20_000 };
-        fs.corrupt(&segments[1], |bytes| bytes[at] ^= 1).expect("there");
+        fs.corrupt(&segments[1], |bytes| bytes[at] ^= 1).expect("the file exists");
         let behind = base(&segments[2]) + 5;
         let start = Start::Timestamp(Timestamp(behind as i64));
         let broker = opened(&fs, OnDamage::Skip);
         let topic = small_topic(&broker, "t");
-        let mut consumer = topic.consumer(start).build().expect("the damage is passed over");
+        let mut consumer = topic.consumer(start).build().expect("the corruption is skipped");
         assert_eq!(read(&mut consumer).0, (behind..count).collect::<Vec<_>>(), "header: {break_header}");
     }
 }
 
 #[test]
-fn damage_that_is_met_when_a_topic_is_opened_is_refused_skipped_or_set_aside() {
-    // Killed, with two segments that the recovery point has not reached: the walk goes through both.
+fn corruption_found_during_recovery_follows_policy() {
+    // The process is killed with two segments after the recovery point, so recovery scans both.
     let fs = machine();
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(SMALL).flush_interval(None).create().expect("a topic");
@@ -275,7 +286,7 @@ fn damage_that_is_met_when_a_topic_is_opened_is_refused_skipped_or_set_aside() {
     assert_eq!(found.len(), 2, "{found:?}");
     for on_damage in [OnDamage::Refuse, OnDamage::Skip, OnDamage::Quarantine] {
         let fs = fs.kill();
-        fs.corrupt(&found[0], |bytes| bytes[20_000] ^= 1).expect("there");
+        fs.corrupt(&found[0], |bytes| bytes[20_000] ^= 1).expect("the file exists");
         let broker = opened(&fs, on_damage);
         let topic = match broker.topic("t").open() {
             Err(refusal) => {
@@ -287,22 +298,22 @@ fn damage_that_is_met_when_a_topic_is_opened_is_refused_skipped_or_set_aside() {
         };
         let (offsets, skipped, error) = read(&mut reader(&topic));
         if on_damage == OnDamage::Refuse {
-            // As good: what is damaged is found when it is read.
-            assert!(error.is_some_and(|error| error.is_damaged()), "acked records are gone and nobody says it");
+            // It is equally valid to open the topic and report the corruption on read.
+            assert!(error.is_some_and(|error| error.is_damaged()), "acked records were lost without an error");
             continue;
         }
         assert!(error.is_none(), "{error:?}");
         let reported = topic.recovery().next().expect("a partition").skipped.clone();
         let told = lost_of(skipped.iter().chain(&reported), 150, "at the open");
         let missing: BTreeSet<u64> = (0..150).filter(|offset| !offsets.contains(offset)).collect();
-        assert!(missing.is_subset(&told), "{on_damage:?}: {missing:?} are gone, {told:?} were told");
-        assert_eq!(missing.len(), 1, "{on_damage:?}: one record was damaged");
+        assert!(missing.is_subset(&told), "{on_damage:?}: {missing:?} are lost, {told:?} were reported");
+        assert_eq!(missing.len(), 1, "{on_damage:?}: one record was corrupt");
         assert_eq!(quarantined(&fs).len(), usize::from(on_damage == OnDamage::Quarantine), "{on_damage:?}: copies");
     }
 }
 
 #[test]
-fn a_process_that_died_does_not_make_damage_in_the_last_segment_a_torn_tail() {
+fn corruption_after_process_kill_is_not_a_torn_tail() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
@@ -312,31 +323,32 @@ fn a_process_that_died_does_not_make_damage_in_the_last_segment_a_torn_tail() {
     }
     let segment = segments(&fs, &topic).remove(0);
     let after = fs.kill();
-    after.corrupt(&segment, |bytes| bytes[20_000] ^= 1).expect("there");
-    // The machine ran on, so every byte of it was there: what follows the damage was acked and must not be cut.
+    after.corrupt(&segment, |bytes| bytes[20_000] ^= 1).expect("the file exists");
+    // Only the process died, so no write was lost. The records after the corruption were acked and must not be
+    // truncated.
     let broker = open_on(&after);
     let Ok(topic) = broker.topic("t").open() else { return };
     let (offsets, _, error) = read(&mut reader(&topic));
     assert!(
-        error.as_ref().is_some_and(Error::is_damaged) && topic.offsets(0).expect("there").end == 40,
-        "{} of 40 acked records are left, the log ends at {}, and nothing is said: {error:?}",
+        error.as_ref().is_some_and(Error::is_damaged) && topic.offsets(0).expect("the partition exists").end == 40,
+        "{} of 40 acked records are left, the log ends at {}, and no corruption is reported: {error:?}",
         offsets.len(),
-        topic.offsets(0).expect("there").end
+        topic.offsets(0).expect("the partition exists").end
     );
 }
 
 #[test]
-fn whatever_byte_is_changed_readers_get_the_right_bytes_or_are_told_what_is_lost() {
+fn any_bit_flip_yields_correct_records_or_reported_loss() {
     let (fs, segments, count) = written();
     let place = partition_of("t", 0);
     let mut cases = 0;
     for (segment, path) in segments.iter().enumerate() {
-        let len = fs.read_file(path).expect("there").len();
-        // Prime steps: every field of a frame and of the header is met somewhere.
+        let len = fs.read_file(path).expect("the file exists").len();
+        // The steps are prime, so that every field of a frame and of the header is hit at least once.
         for at in (0..88).step_by(7).chain((4096..len).step_by(2_003)) {
             cases += 1;
             let what = format!("byte {at} of segment {segment}");
-            let flip = |fs: &Simulated| fs.corrupt(path, |bytes| bytes[at] ^= 1 << (at % 8)).expect("there");
+            let flip = |fs: &Simulated| fs.corrupt(path, |bytes| bytes[at] ^= 1 << (at % 8)).expect("the file exists");
 
             let skipping = fs.kill();
             flip(&skipping);
@@ -347,7 +359,7 @@ fn whatever_byte_is_changed_readers_get_the_right_bytes_or_are_told_what_is_lost
             let reported = topic.recovery().next().expect("a partition").skipped.clone();
             let lost = lost_of(skipped.iter().chain(&reported), count, &what);
             let all: BTreeSet<u64> = offsets.iter().copied().chain(lost).collect();
-            assert_eq!(all, (0..count).collect::<BTreeSet<_>>(), "{what}: offsets that nobody accounts for");
+            assert_eq!(all, (0..count).collect::<BTreeSet<_>>(), "{what}: offsets are neither read nor reported");
 
             let refusing = fs.kill();
             flip(&refusing);

@@ -1,5 +1,5 @@
-//! A disk that fails or is full. What fails here in the field: an ack for what is not on the disk, a retry that is
-//! taken for success, a full disk that ends the program or that nothing but a restart gets over.
+//! Failing and full disks. These tests guard against acking records that are not durable, trusting a retried fsync, and
+//! a full disk that crashes the process or needs a restart.
 
 use std::sync::mpsc;
 use std::thread;
@@ -19,7 +19,7 @@ fn is_segment(path: &std::path::Path) -> bool {
 }
 
 #[test]
-fn a_failed_sync_is_told_to_everybody_who_waits_for_it_and_nothing_is_acked_after_it() {
+fn failed_fsync_fails_all_waiters_and_later_sends() {
     let fs = Simulated::memory();
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(SMALL).flush_interval(None).create().expect("a topic");
@@ -40,51 +40,55 @@ fn a_failed_sync_is_told_to_everybody_who_waits_for_it_and_nothing_is_acked_afte
             let refused = match waiter % 3 {
                 0 => producer.send(record).map(drop).map_err(|refused| (*refused.error, true)),
                 1 => {
-                    let ticket = producer.send_nowait(record).expect("taken");
+                    let ticket = producer.send_nowait(record).expect("accepted");
                     ticket.wait().map(drop).map_err(|refused| (*refused.error, refused.record.is_none()))
                 }
                 _ => {
-                    let ticket = producer.send_nowait(record).expect("taken");
+                    let ticket = producer.send_nowait(record).expect("accepted");
                     block_on(ticket).map(drop).map_err(|refused| (*refused.error, refused.record.is_none()))
                 }
             };
-            told.send((waiter, refused)).expect("the test listens");
+            told.send((waiter, refused)).expect("the test is receiving");
         }));
     }
     until("all are appended", || topic.metrics()[0].log_end == 8);
     gate.until_somebody_waits();
     gate.open();
     for _ in 0..6 {
-        let (waiter, refused) = hears.recv_timeout(PATIENCE).expect("everybody is told");
-        let (error, may_be_there) = refused.expect_err("nobody knows what the disk holds");
+        let (waiter, refused) = hears.recv_timeout(PATIENCE).expect("every waiter gets a result");
+        let (error, may_be_there) = refused.expect_err("the fsync failed");
         let Error::Fenced { partition, durable_end, .. } = &error else { panic!("waiter {waiter}: {error}") };
         assert_eq!((partition, *durable_end), (&partition_of("t", 0), 2));
-        assert!(may_be_there, "waiter {waiter}: a record that may be in the log came back: it would be there twice");
+        assert!(may_be_there, "waiter {waiter}: an appended record was returned, so a retry would duplicate it");
     }
-    threads.into_iter().for_each(|thread| joined("it was told", thread));
+    threads.into_iter().for_each(|thread| joined("a waiter", thread));
 
-    // The fault is gone and the next sync would say that all is well: nobody asks it.
-    let refused = producer.send(Record::new("later")).expect_err("fenced");
+    // The fault is gone and another fsync would succeed, but the partition must not retry it.
+    let refused = producer.send(Record::new("later")).expect_err("the partition failed");
     assert!(refused.error.is_fenced() && !refused.error.is_retriable(), "{refused}");
-    let refused = producer.send_nowait(Record::new("later")).expect("taken").wait().expect_err("fenced");
+    let refused =
+        producer.send_nowait(Record::new("later")).expect("accepted").wait().expect_err("the partition failed");
     assert!(refused.error.is_fenced(), "{refused}");
     assert_eq!(refused.record.expect("it was not appended").value.as_deref(), Some(&b"later"[..]));
-    assert!(producer.send_batch(&[Record::new("later")]).expect_err("fenced").error.is_fenced());
-    assert!(quick(&topic).send(Record::new("later")).expect_err("fenced").error.is_fenced(), "whatever the acks");
+    assert!(producer.send_batch(&[Record::new("later")]).expect_err("the partition failed").error.is_fenced());
+    assert!(
+        quick(&topic).send(Record::new("later")).expect_err("the partition failed").error.is_fenced(),
+        "with any acks"
+    );
     assert_eq!(topic.metrics()[0].log_end, 8);
     for visibility in [Visibility::Committed, Visibility::Durable] {
         let mut consumer = topic.consumer(Start::Earliest).visibility(visibility).build().expect("a consumer");
         let read: Vec<_> = drain(&mut consumer).into_iter().map(|record| record.value).collect();
-        assert_eq!((read, consumer.lag()), (numbered(0..2), 0), "{visibility:?}: reads go on to the durable end");
+        assert_eq!((read, consumer.lag()), (numbered(0..2), 0), "{visibility:?}: reads stop at the flushed offset");
     }
-    other.producer().expect("a producer").send(Record::new("v0")).expect("other partitions go on");
+    other.producer().expect("a producer").send(Record::new("v0")).expect("other partitions still work");
     assert!(broker.close(PATIENCE).expect_err("not everything was synced").is_fenced());
 }
 
 #[test]
-fn a_fenced_partition_is_verified_by_opening_it_again_and_keeps_what_was_acked() {
+fn reopening_failed_partition_keeps_acked_records() {
     for seed in 0..40 {
-        // A failed sync loses what the seed says, for good.
+        // The seed selects the writes that the failed fsync loses permanently.
         let fs = Simulated::new(seed).without_write_back();
         let broker = open_on(&fs);
         let topic = small_topic(&broker, "t");
@@ -97,7 +101,7 @@ fn a_fenced_partition_is_verified_by_opening_it_again_and_keeps_what_was_acked()
         let batch: Vec<_> = (5..9).map(|number| format!("v{number}")).collect();
         let refused = producer.send_batch(&batch.iter().map(Record::new).collect::<Vec<_>>());
         assert!(refused.expect_err("the sync failed").error.is_fenced(), "seed {seed}");
-        let closed = broker.close(PATIENCE).expect_err("fenced");
+        let closed = broker.close(PATIENCE).expect_err("the partition failed");
         assert!(closed.is_fenced(), "seed {seed}: {closed}");
         drop((topic, producer));
 
@@ -106,7 +110,7 @@ fn a_fenced_partition_is_verified_by_opening_it_again_and_keeps_what_was_acked()
         assert_eq!(topic.recovery().next().expect("a partition").ended, Ended::Fenced, "seed {seed}");
         let found = values(&topic);
         assert!(found == numbered(0..5) || found == numbered(0..9), "seed {seed}: {found:?}");
-        topic.producer().expect("a producer").send(Record::new("new")).expect("it takes records again");
+        topic.producer().expect("a producer").send(Record::new("new")).expect("sends succeed again");
         acked = found;
         acked.push("new".into());
         assert_eq!(values(&topic), acked, "seed {seed}");
@@ -115,46 +119,46 @@ fn a_fenced_partition_is_verified_by_opening_it_again_and_keeps_what_was_acked()
 }
 
 #[test]
-fn a_consumer_that_waits_when_the_partition_is_fenced_is_told_what_is_there_and_no_more() {
+fn consumer_of_failed_partition_reads_only_durable_records() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(SMALL).flush_interval(None).create().expect("a topic");
     topic.producer().expect("a producer").send(Record::new("v0")).expect("synced");
     quick(&topic).send(Record::new("v1")).expect("appended");
     let mut consumer = reader(&topic);
-    assert_eq!(drain(&mut consumer).len(), 2, "both are committed");
+    assert_eq!(drain(&mut consumer).len(), 2, "both records are appended");
     fs.fail(Fault::once(FaultKind::Eio).only(OpKind::SyncData));
     topic.producer().expect("a producer").send(Record::new("v2")).expect_err("the sync failed");
-    assert!(consumer.poll(Duration::from_millis(1)).expect("reads go on").is_none());
+    assert!(consumer.poll(Duration::from_millis(1)).expect("reads still work").is_none());
     assert_eq!((consumer.position(&partition_of("t", 0)), consumer.lag()), (Some(2), 0));
-    consumer.seek(&partition_of("t", 0), 0).expect("in the log");
+    consumer.seek(&partition_of("t", 0), 0).expect("a valid offset");
     assert_eq!(drain(&mut consumer).into_iter().map(|record| record.value).collect::<Vec<_>>(), numbered(0..1));
 }
 
 #[test]
-fn a_failed_write_fences_as_a_failed_sync_does() {
+fn write_error_fails_the_partition() {
     for kind in [FaultKind::Eio, FaultKind::ShortWrite] {
         let fs = machine();
         let broker = open_on(&fs);
         let topic = small_topic(&broker, "t");
         let mut producer = topic.producer().expect("a producer");
         producer.send(Record::new("v0")).expect("synced");
-        let large = vec![b'x'; 8_000]; // large batches are written, not stored
+        let large = vec![b'x'; 8_000]; // large batches use a write call, not the memory map
         fs.fail(Fault::once(kind).only(OpKind::WriteAt));
         let refused = producer.send(Record::new(&large)).expect_err("the write failed");
         assert!(refused.error.is_fenced(), "{kind:?}: {refused}");
         assert_eq!(values(&topic), ["v0"]);
-        assert!(broker.close(PATIENCE).expect_err("fenced").is_fenced());
+        assert!(broker.close(PATIENCE).expect_err("the partition failed").is_fenced());
         drop((topic, producer));
         let topic = small_topic(&open_on(&fs), "t");
         assert_eq!(values(&topic), ["v0"], "{kind:?}: half a record was read");
-        topic.producer().expect("a producer").send(Record::new("v1")).expect("it takes records again");
+        topic.producer().expect("a producer").send(Record::new("v1")).expect("sends succeed again");
         assert_eq!(values(&topic), numbered(0..2));
     }
 }
 
 #[test]
-fn a_full_disk_gives_the_record_back_leaves_the_rest_readable_and_is_got_over_without_a_restart() {
+fn full_disk_rejects_sends_allows_reads_and_recovers() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
@@ -179,10 +183,10 @@ fn a_full_disk_gives_the_record_back_leaves_the_rest_readable_and_is_got_over_wi
     }
     let files_when_full = fs.files().len();
     let mut consumer = reader(&topic);
-    assert_eq!(drain(&mut consumer).len(), sent, "what is there stays readable");
-    // Held records come back in their tickets.
+    assert_eq!(drain(&mut consumer).len(), sent, "stored records stay readable");
+    // Buffered records are returned through their futures.
     let mut holding = patient(&topic, Acks::Appended);
-    let tickets = [0, 1].map(|_| holding.send_nowait(Record::new(&value(sent))).expect("taken"));
+    let tickets = [0, 1].map(|_| holding.send_nowait(Record::new(&value(sent))).expect("accepted"));
     for ticket in tickets {
         let refused = ticket.wait().expect_err("full");
         assert!(refused.error.is_full(), "{refused}");
@@ -194,7 +198,7 @@ fn a_full_disk_gives_the_record_back_leaves_the_rest_readable_and_is_got_over_wi
     assert_eq!(fs.files().len(), files_when_full, "every attempt left a file behind");
 
     fs.set_capacity(u64::MAX);
-    let end = topic.offsets(0).expect("there").end;
+    let end = topic.offsets(0).expect("the partition exists").end;
     assert_eq!(producer.send(Record::new(&value(sent))).expect("there is space again").offset, end);
     assert_eq!(drain(&mut consumer).len() as u64, end + 1 - sent as u64);
     close(broker);
@@ -203,7 +207,7 @@ fn a_full_disk_gives_the_record_back_leaves_the_rest_readable_and_is_got_over_wi
 }
 
 #[test]
-fn the_floor_of_free_space_is_kept_and_named() {
+fn min_free_bytes_is_enforced_and_named_in_error() {
     let fs = machine();
     fs.set_capacity(2 << 20);
     let floor = 1 << 20;
@@ -215,43 +219,43 @@ fn the_floor_of_free_space_is_kept_and_named() {
         if let Err(refused) = producer.send(Record::new(&value)) {
             break *refused.error;
         }
-        assert!(topic.metrics()[0].records_appended < 3_000, "the floor is not kept");
+        assert!(topic.metrics()[0].records_appended < 3_000, "min_free_bytes is not enforced");
     };
     let Error::StorageFull { free, needed, min_free, .. } = error else { panic!("{error}") };
-    assert!(min_free == floor && free < floor + needed, "{free} free, {needed} needed, {min_free} to be left");
+    assert!(min_free == floor && free < floor + needed, "{free} free, {needed} needed, {min_free} reserved");
     assert!(error.to_string().contains("min_free_bytes = 1048576"), "{error}");
-    let used: usize = fs.files().iter().map(|path| fs.read_file(path).expect("there").len()).sum();
+    let used: usize = fs.files().iter().map(|path| fs.read_file(path).expect("the file exists").len()).sum();
     assert!(used as u64 <= floor, "{used} bytes of 2 MiB are used");
-    // Small things still find room in what has blocks already.
+    // Sends succeed again after the disk grows.
     fs.set_capacity(4 << 20);
     producer.send(Record::new(&value)).expect("there is space again");
 }
 
 #[test]
-fn without_a_file_descriptor_a_roll_is_refused_and_tried_again_by_the_next_send() {
+fn roll_without_file_descriptors_fails_and_is_retried() {
     for kind in [OpKind::Create, OpKind::Rename, OpKind::WriteAt, OpKind::Map] {
         let fs = machine();
         let broker = open_on(&fs);
         let topic = small_topic(&broker, "t");
         let mut producer = quick(&topic);
-        let value = [b'x'; 500]; // stored, not written: only the roll touches the file system
+        let value = [b'x'; 500]; // goes through the memory map, so only the roll calls the file system
         producer.send(Record::new(&value)).expect("the first segment");
         fs.fail(Fault::forever(FaultKind::Emfile).only(kind));
         let refused = loop {
             if let Err(refused) = producer.send(Record::new(&value)) {
                 break refused;
             }
-            assert!(topic.metrics()[0].records_appended < 1_000, "{kind:?}: it rolls without");
+            assert!(topic.metrics()[0].records_appended < 1_000, "{kind:?}: the roll did not fail");
         };
         assert!(matches!(*refused.error, Error::Io { .. }) && refused.error.is_retriable(), "{kind:?}: {refused}");
         assert_eq!(refused.record.value_bytes(), Some(&value[..]));
-        let end = topic.offsets(0).expect("there").end;
+        let end = topic.offsets(0).expect("the partition exists").end;
         for _ in 0..20 {
-            producer.send(Record::new(&value)).expect_err("still none");
+            producer.send(Record::new(&value)).expect_err("still no file descriptor");
         }
         let spares = files(&fs, &topic, ".log").len() - segments(&fs, &topic).len();
         assert!(spares <= 3, "{kind:?}: 20 attempts left {spares} files behind");
-        assert_eq!(values(&topic).len() as u64, end, "{kind:?}: what is there stays readable");
+        assert_eq!(values(&topic).len() as u64, end, "{kind:?}: stored records stay readable");
         fs.heal();
         let last = [b'y'; 500];
         assert_eq!(producer.send(Record::new(&last)).expect("it rolls").offset, end, "{kind:?}");
@@ -267,7 +271,7 @@ fn without_a_file_descriptor_a_roll_is_refused_and_tried_again_by_the_next_send(
 }
 
 #[test]
-fn a_session_that_cannot_be_marked_as_begun_takes_nothing_until_it_can() {
+fn sends_fail_until_control_file_can_be_written() {
     for kind in [OpKind::WriteAt, OpKind::SyncData] {
         let fs = machine();
         let broker = open_on(&fs);
@@ -283,7 +287,7 @@ fn a_session_that_cannot_be_marked_as_begun_takes_nothing_until_it_can() {
         assert!(is_said || refused.error.is_fenced(), "{kind:?}: {refused}");
         assert_eq!(values(&topic), ["v0"], "{kind:?}");
         if is_said {
-            assert_eq!(producer.send(refused.into_inner()).expect("it can now").offset, 1);
+            assert_eq!(producer.send(refused.into_inner()).expect("the retry succeeds").offset, 1);
             let after = open_on(&fs.crash(0));
             assert_eq!(values(&small_topic(&after, "t")), numbered(0..2), "{kind:?}");
         }
@@ -291,7 +295,7 @@ fn a_session_that_cannot_be_marked_as_begun_takes_nothing_until_it_can() {
 }
 
 #[test]
-fn a_topic_that_cannot_be_read_when_it_is_opened_is_said_and_opened_later() {
+fn topic_open_reports_io_error_and_succeeds_on_retry() {
     for kind in [OpKind::Open, OpKind::ReadAt, OpKind::List] {
         let fs = machine();
         let broker = open_on(&fs);
@@ -299,20 +303,20 @@ fn a_topic_that_cannot_be_read_when_it_is_opened_is_said_and_opened_later() {
         drop(broker);
         let broker = open_on(&fs);
         fs.fail(Fault::once(FaultKind::Eio).only(kind));
-        let refusal = broker.topic("t").open().expect_err("the disk says no");
+        let refusal = broker.topic("t").open().expect_err("injected I/O error");
         match &refusal {
             Error::Io { path, .. } => assert!(path.starts_with(DATA), "{kind:?}: {refusal}"),
-            // What the dead process left is synced when the topic is opened.
+            // Opening the topic fsyncs the data that the previous process left unsynced.
             Error::Fenced { .. } => assert_eq!(kind, OpKind::SyncDir, "{refusal}"),
             _ => panic!("{kind:?}: {refusal}"),
         }
-        assert_eq!(values(&broker.topic("t").open().expect("it can now")), ["v0"], "{kind:?}");
+        assert_eq!(values(&broker.topic("t").open().expect("the retry succeeds")), ["v0"], "{kind:?}");
     }
 }
 
 #[test]
-fn a_full_copy_on_write_disk_refuses_a_write_and_leaves_none_of_it() {
-    // The smallest record is one that ext4 gets through the map; the largest is written in two parts.
+fn full_copy_on_write_disk_rejects_write_without_torn_tail() {
+    // On ext4 the smallest record would go through the memory map. The largest is written in two parts.
     for (len, room) in [(100, 0), (10_000, 0), (10_000, 8192), (100_000, 8192)] {
         let fs = machine().with_allocation(Allocation::CopyOnWrite);
         let broker = open_on(&fs);
@@ -328,7 +332,7 @@ fn a_full_copy_on_write_disk_refuses_a_write_and_leaves_none_of_it() {
         assert_eq!(values(&topic), numbered(0..3));
 
         fs.set_capacity(u64::MAX);
-        assert_eq!(producer.send(Record::new("v3")).expect("there is room again").offset, 3);
+        assert_eq!(producer.send(Record::new("v3")).expect("space is free again").offset, 3);
         let reopened = small_topic(&open_on(&fs.kill()), "t");
         assert_eq!(values(&reopened), numbered(0..4));
         assert_eq!(reopened.recovery().next().expect("a partition").torn, None, "{len}, {room}");
@@ -336,7 +340,7 @@ fn a_full_copy_on_write_disk_refuses_a_write_and_leaves_none_of_it() {
 }
 
 #[test]
-fn an_fsync_without_space_on_a_copy_on_write_disk_is_retried_and_loses_no_acked_record() {
+fn fsync_enospc_on_copy_on_write_disk_is_retried_safely() {
     for seed in 0..12 {
         let fs = Simulated::new(seed).without_write_back().with_allocation(Allocation::CopyOnWrite);
         let broker = open_on(&fs);
@@ -348,19 +352,19 @@ fn an_fsync_without_space_on_a_copy_on_write_disk_is_retried_and_loses_no_acked_
         fs.fail(Fault::forever(FaultKind::Enospc).only(OpKind::SyncData));
         let unsynced = match seed % 2 {
             0 => producer.send(Record::new(&sent[2])).expect_err("no space").error,
-            _ => block_on(producer.send_nowait(Record::new(&sent[2])).expect("taken")).expect_err("no space").error,
+            _ => block_on(producer.send_nowait(Record::new(&sent[2])).expect("accepted")).expect_err("no space").error,
         };
         assert!(matches!(*unsynced, Error::StorageFull { .. }), "{unsynced}");
         assert!(producer.send(Record::new("not appended")).expect_err("still no space").error.is_full());
 
         fs.heal();
-        assert_eq!(producer.send(Record::new(&sent[3])).expect("there is room again").offset, 3);
+        assert_eq!(producer.send(Record::new(&sent[3])).expect("space is free again").offset, 3);
         assert!(values(&small_topic(&open_on(&fs.crash(0)), "t")) == sent, "seed {seed}");
     }
 }
 
 #[test]
-fn records_that_the_kernel_drops_after_an_fsync_without_space_fence_the_partition() {
+fn pages_dropped_after_fsync_enospc_fail_the_partition() {
     let fs = machine().with_allocation(Allocation::CopyOnWrite);
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(1 << 20).create().expect("a topic");
@@ -369,5 +373,5 @@ fn records_that_the_kernel_drops_after_an_fsync_without_space_fence_the_partitio
     fs.fail(Fault::once(FaultKind::Enospc).only(OpKind::SyncData));
     assert!(producer.send(Record::new(&vec![b'x'; 100_000])).expect_err("no space").error.is_full());
     fs.open(&segments(&fs, &topic)[0]).and_then(|file| file.forget_cache()).expect("evicted");
-    assert!(producer.send(Record::new("v1")).expect_err("a record before it is gone").error.is_fenced());
+    assert!(producer.send(Record::new("v1")).expect_err("an earlier record was lost").error.is_fenced());
 }

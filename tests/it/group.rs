@@ -1,5 +1,5 @@
-//! Consumer groups. What fails here in the field: work that was done is done again, or, worse, work that was not done
-//! is passed over.
+//! Committed offsets of consumer groups. These tests guard against processing committed records again and, worse,
+//! skipping records that were never processed.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ fn member(broker: &Broker, group: &str) -> Consumer {
     broker.consumer(group, Start::Earliest).topics(["t"]).max_poll_records(3).build().expect("a consumer")
 }
 
-/// Lends, and commits where told; the offsets that were lent.
+/// Polls once, and commits the batch if `commits` is set. Returns the offsets of the records.
 fn take(consumer: &mut Consumer, commits: bool) -> Vec<u64> {
     let Some(batch) = consumer.poll(Duration::ZERO).expect("a poll") else { return Vec::new() };
     let offsets = batch.iter().map(|record| record.offset()).collect();
@@ -33,7 +33,7 @@ fn send(broker: &Broker, count: usize) {
 }
 
 #[test]
-fn a_group_goes_on_where_it_committed_after_close_drop_kill_and_power_cut() {
+fn committed_offsets_survive_close_drop_kill_and_power_cut() {
     let fs = machine();
     let mut broker = open_on(&fs);
     send(&broker, 12);
@@ -57,11 +57,11 @@ fn a_group_goes_on_where_it_committed_after_close_drop_kill_and_power_cut() {
         broker = open_on(&fs);
     }
     assert_eq!(take(&mut member(&broker, "g"), true), [0; 0]);
-    assert_eq!(take(&mut member(&broker, "other"), true), [0, 1, 2], "groups know nothing of each other");
+    assert_eq!(take(&mut member(&broker, "other"), true), [0, 1, 2], "groups are independent");
 }
 
 #[test]
-fn what_was_not_committed_is_lent_again() {
+fn uncommitted_records_are_redelivered_to_next_consumer() {
     let dir = directory();
     let broker = open_dir(dir.path());
     send(&broker, 9);
@@ -77,14 +77,14 @@ fn what_was_not_committed_is_lent_again() {
     assert_eq!(take(&mut member(&broker, "g"), true), [0; 0]);
     // A group may go back, and commit that.
     let mut consumer = member(&broker, "g");
-    consumer.seek(&partition_of("t", 0), 2).expect("in the log");
+    consumer.seek(&partition_of("t", 0), 2).expect("a valid offset");
     assert_eq!(take(&mut consumer, true), [2, 3, 4]);
     drop(consumer);
     assert_eq!(take(&mut member(&broker, "g"), false), [5, 6, 7]);
 }
 
 #[test]
-fn the_start_counts_only_where_nothing_is_committed() {
+fn start_applies_only_without_committed_offset() {
     let broker = Broker::in_memory().expect("a broker");
     send(&broker, 6);
     let with = |start| {
@@ -99,7 +99,7 @@ fn the_start_counts_only_where_nothing_is_committed() {
 }
 
 #[test]
-fn a_consumer_that_could_not_be_made_does_not_stay_a_member() {
+fn failed_build_leaves_no_group_member() {
     let broker = Broker::in_memory().expect("a broker");
     send(&broker, 1);
     let refusal = broker.consumer("g", Start::Offset(99)).topics(["t"]).build().expect_err("no such offset");
@@ -108,7 +108,7 @@ fn a_consumer_that_could_not_be_made_does_not_stay_a_member() {
 }
 
 #[test]
-fn commits_of_several_partitions_and_tasks_are_kept_apart() {
+fn commit_covers_only_partitions_of_its_batch() {
     let dir = directory();
     let broker = open_dir(dir.path());
     let topic = broker.topic("t").partitions(3).create().expect("a topic");
@@ -124,7 +124,7 @@ fn commits_of_several_partitions_and_tasks_are_kept_apart() {
     assert_eq!(batch.iter().map(|record| record.partition()).collect::<Vec<_>>(), [1, 1, 1]);
     block_on(batch.commit_async()).expect("committed");
     let committed: Vec<_> = (0..3).map(|p| consumer.committed(&partition_of("t", p))).collect();
-    assert_eq!(committed, [None, Some(3), None], "what was not committed itself is not");
+    assert_eq!(committed, [None, Some(3), None], "only the committed batch's partition has an offset");
     drop(consumer);
     drop((topic, producer));
     close(broker);
@@ -136,7 +136,7 @@ fn commits_of_several_partitions_and_tasks_are_kept_apart() {
 }
 
 #[test]
-fn a_commit_is_as_safe_as_it_was_told_and_never_safer_than_what_it_stands_for() {
+fn commit_follows_commit_acks_and_syncs_records_first() {
     for (acks, is_async) in [Acks::Appended, Acks::Synced].into_iter().flat_map(|acks| [(acks, false), (acks, true)]) {
         let fs = machine();
         let broker = open_on(&fs);
@@ -152,19 +152,19 @@ fn a_commit_is_as_safe_as_it_was_told_and_never_safer_than_what_it_stands_for() 
         }
 
         let after = open_on(&fs.crash(0));
-        let end = small_topic(&after, "t").offsets(0).expect("there").end;
+        let end = small_topic(&after, "t").offsets(0).expect("the partition exists").end;
         let consumer = member(&after, "g");
         let committed = consumer.committed(&partition_of("t", 0));
         match acks {
             // Only the commit itself may be lost: the records were synced before it.
             Acks::Appended => assert_eq!((committed, end), (None, 3), "{acks:?}"),
-            _ => assert_eq!((committed, end), (Some(3), 3), "{acks:?}: the records are made as safe as the commit"),
+            _ => assert_eq!((committed, end), (Some(3), 3), "{acks:?}: the records are as durable as the commit"),
         }
     }
 }
 
 #[test]
-fn a_commit_in_the_page_cache_does_not_reach_the_disk_before_the_records_it_stands_for() {
+fn unsynced_commit_is_never_durable_before_its_records() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(64 << 10).flush_interval(None).create().expect("a topic");
@@ -175,35 +175,35 @@ fn a_commit_in_the_page_cache_does_not_reach_the_disk_before_the_records_it_stan
     let builder = broker.consumer("g", Start::Earliest).topics(["t"]).commit_acks(Acks::Appended);
     let mut consumer = builder.build().expect("a consumer");
     consumer.poll(Duration::ZERO).expect("a poll").expect("records").commit().expect("committed");
-    // Another group's commit has the log of commits synced, the first one's with it.
+    // Another group's commit fsyncs the offsets topic, which makes the first commit durable too.
     let mut consumer = broker.consumer("h", Start::Earliest).topics(["other"]).build().expect("a consumer");
     consumer.poll(Duration::ZERO).expect("a poll").expect("records").commit().expect("committed");
 
     let after = open_on(&fs.crash(0));
     let topic = small_topic(&after, "t");
-    let end = topic.offsets(0).expect("there").end;
+    let end = topic.offsets(0).expect("the partition exists").end;
     quick(&topic).send_batch(&vec![Record::new("new"); 5]).expect("sent");
     let mut consumer = member(&after, "g");
     let committed = consumer.committed(&partition_of("t", 0)).unwrap_or(0);
-    assert!(committed <= end, "{committed} were committed, {end} survived: {:?} is passed over", end..committed);
+    assert!(committed <= end, "{committed} were committed, {end} survived: {:?} is skipped", end..committed);
     assert_eq!(drain(&mut consumer).len() as u64, end + 5 - committed);
 }
 
 #[test]
-fn a_commit_that_the_disk_refuses_leaves_the_group_where_it_was() {
+fn commit_on_full_disk_leaves_offset_unchanged() {
     let fs = machine();
     let broker = open_on(&fs);
     send(&broker, 6);
     let mut consumer = member(&broker, "g");
     fs.fail(Fault::once(FaultKind::Enospc).only(OpKind::SetLen));
     let batch = consumer.poll(Duration::ZERO).expect("a poll").expect("records");
-    assert!(batch.commit().expect_err("no room for the first commit").is_full());
+    assert!(batch.commit().expect_err("no space for the first commit").is_full());
     assert_eq!(consumer.committed(&partition_of("t", 0)), None);
     assert_eq!(take(&mut consumer, true), [3, 4, 5]);
     assert_eq!(consumer.committed(&partition_of("t", 0)), Some(6));
 }
 
-/// Bytes of the files of the topic that holds the commits.
+/// Returns the total size of the segment files of the offsets topic.
 fn bytes_of_commits(fs: &Simulated, own: &headwater::Topic) -> usize {
     let own = format!("{}-", own.id());
     let is_commits = |path: &std::path::PathBuf| {
@@ -211,12 +211,12 @@ fn bytes_of_commits(fs: &Simulated, own: &headwater::Topic) -> usize {
         text.starts_with(&format!("{DATA}/topics/")) && !text.contains(&own) && text.ends_with(".log")
     };
     let files = fs.files().into_iter().filter(is_commits);
-    files.map(|path| fs.read_file(path).expect("there").len()).sum()
+    files.map(|path| fs.read_file(path).expect("the file exists").len()).sum()
 }
 
 #[test]
-fn many_commits_take_little_room_and_are_there_after_a_restart() {
-    // As written, after a kill and after a power cut; 30,000 commits of one record each, two groups.
+fn offsets_topic_stays_small_and_survives_restart() {
+    // Makes 30,000 commits of one record each, then checks two groups directly, after a kill and after a power cut.
     let fs = machine();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
@@ -231,20 +231,20 @@ fn many_commits_take_little_room_and_are_there_after_a_restart() {
     let mut committed = 0;
     for round in 0..30_000 {
         if round % 100 == 0 {
-            often.seek(&place, 0).expect("in the log");
+            often.seek(&place, 0).expect("a valid offset");
         }
         committed = take(&mut often, true)[0] + 1;
         if round % 7_001 == 0 {
-            often.seek(&place, 0).expect("in the log");
+            often.seek(&place, 0).expect("a valid offset");
         }
         if round % 1_000 == 0 {
-            // No thread does so here, and these commits wait for no disk.
-            broker.housekeep().expect("kept short");
+            // No background thread runs housekeeping here, and these commits do not wait for an fsync.
+            broker.housekeep().expect("housekeeping");
         }
     }
     assert_eq!(often.committed(&place), Some(committed));
     let bytes = bytes_of_commits(&fs, &topic);
-    // Five, were the table never written anew.
+    // The files would take 5 MiB if the changelog were never rewritten.
     assert!(bytes <= 3 << 20, "30,000 commits of two groups take {bytes} bytes");
     for after in [fs.kill(), {
         broker.clone().close(crate::support::PATIENCE).expect("closed");
@@ -259,24 +259,25 @@ fn many_commits_take_little_room_and_are_there_after_a_restart() {
 }
 
 #[test]
-fn a_committed_offset_that_the_log_does_not_have_is_told_by_poll_and_answered_by_seek() {
+fn out_of_range_commit_fails_poll_until_seek() {
     let fs = machine();
     let broker = open_on(&fs);
     send(&broker, 6);
     take(&mut member(&broker, "g"), true);
     let own = small_topic(&broker, "t").id().to_string();
     close(broker);
-    // Somebody has emptied the topic's directory by hand.
+    // Simulates an operator who empties the topic's directory.
     for path in fs.files().into_iter().filter(|path| path.to_string_lossy().contains(&own)) {
-        headwater::fs::Fs::remove(&fs, &path).expect("there");
+        headwater::fs::Fs::remove(&fs, &path).expect("removed");
     }
     let broker = open_on(&fs);
     let refusal = broker.consumer("g", Start::Earliest).topics(["t"]).build().expect_err("the files are missing");
     assert!(refusal.is_damaged(), "{refusal}");
     drop(broker);
-    // Told to go on, the log goes on behind everything that there can have been: no offset is given twice.
+    // With `OnCorruption::Skip`, the log restarts after the highest offset that it can have had, so no offset is
+    // reused.
     let broker = builder_on(&fs).on_damage(OnDamage::Skip).open().expect("a broker");
-    let start = small_topic(&broker, "t").offsets(0).expect("there").start;
+    let start = small_topic(&broker, "t").offsets(0).expect("the partition exists").start;
     assert!(start > 6, "the log goes on at {start}");
     let mut consumer = member(&broker, "g");
     for _ in 0..2 {
@@ -287,17 +288,17 @@ fn a_committed_offset_that_the_log_does_not_have_is_told_by_poll_and_answered_by
     }
     send(&broker, 2);
     assert_eq!(consumer.poll(Duration::ZERO).expect_err("still before").kind(), "offset_out_of_range");
-    consumer.seek(&partition_of("t", 0), start).expect("in the log");
+    consumer.seek(&partition_of("t", 0), start).expect("a valid offset");
     assert_eq!(take(&mut consumer, true), [start, start + 1]);
     assert_eq!(consumer.committed(&partition_of("t", 0)), Some(start + 2));
 }
 
 #[test]
-fn a_start_that_no_log_has_is_refused_and_binds_nobody_else() {
+fn invalid_start_offset_does_not_affect_other_members() {
     let broker = open_on(&machine());
     send(&broker, 2);
     small_topic(&broker, "u");
-    // Keeps the group alive, and what it remembers.
+    // Keeps the group and its in-memory state alive.
     let _other = broker.consumer("g", Start::Earliest).topics(["u"]).build().expect("a consumer");
     let beyond = broker.consumer("g", Start::Offset(7)).topics(["t"]).build();
     assert_eq!(beyond.expect_err("there are two records").kind(), "offset_out_of_range");
@@ -305,20 +306,20 @@ fn a_start_that_no_log_has_is_refused_and_binds_nobody_else() {
 }
 
 #[test]
-fn a_start_by_offset_does_not_judge_what_the_group_has_committed() {
+fn offset_start_does_not_override_out_of_range_commit() {
     let broker = open_on(&machine());
     send(&broker, 6);
     take(&mut member(&broker, "g"), true);
-    broker.topic("t").open().expect("there").delete_records_before(0, 5).expect("deleted");
+    broker.topic("t").open().expect("opened").delete_records_before(0, 5).expect("deleted");
     let mut late = broker.consumer("g", Start::Offset(5)).topics(["t"]).build().expect("5 is there");
     let told = late.poll(Duration::ZERO).expect_err("the group was at 3");
     assert!(matches!(told, Error::OffsetOutOfRange { offset: 3, first: 5, .. }), "{told}");
-    late.seek(&partition_of("t", 0), 5).expect("it is there");
+    late.seek(&partition_of("t", 0), 5).expect("a valid offset");
     assert_eq!(take(&mut late, true), [5]);
 }
 
 #[test]
-fn a_topic_that_was_deleted_does_not_keep_what_was_done_of_others_from_being_committed() {
+fn commit_succeeds_when_another_topic_of_batch_was_deleted() {
     let broker = open_on(&machine());
     for (name, is_async) in [("gone", false), ("gone-too", true)] {
         let kept = small_topic(&broker, "kept");
@@ -329,13 +330,16 @@ fn a_topic_that_was_deleted_does_not_keep_what_was_done_of_others_from_being_com
         let batch = consumer.poll(Duration::ZERO).expect("a poll").expect("two records");
         assert_eq!(batch.len(), 2);
         broker.delete_topic(name).expect("deleted");
-        if is_async { block_on(batch.commit_async()) } else { batch.commit() }.expect("nobody misses the other one");
-        assert_eq!(consumer.committed(&partition_of("kept", 0)), Some(kept.offsets(0).expect("there").end));
+        if is_async { block_on(batch.commit_async()) } else { batch.commit() }.expect("the deleted topic is ignored");
+        assert_eq!(
+            consumer.committed(&partition_of("kept", 0)),
+            Some(kept.offsets(0).expect("the partition exists").end)
+        );
     }
 }
 
 #[test]
-fn damaged_commits_are_said_and_can_be_passed_over() {
+fn corrupt_commits_are_reported_and_can_be_skipped() {
     let fs = machine();
     let broker = open_on(&fs);
     send(&broker, 6);
@@ -349,9 +353,9 @@ fn damaged_commits_are_said_and_can_be_passed_over() {
         let text = path.to_string_lossy();
         text.ends_with("00.log") && !text.contains(&id)
     });
-    fs.corrupt(commits.expect("a segment"), |bytes| bytes[4096 + 16 + 61 + 10] ^= 1).expect("there");
-    let refusal = open_on(&fs).consumer("g", Start::Earliest).topics(["t"]).build().expect_err("damaged");
+    fs.corrupt(commits.expect("a segment"), |bytes| bytes[4096 + 16 + 61 + 10] ^= 1).expect("the file exists");
+    let refusal = open_on(&fs).consumer("g", Start::Earliest).topics(["t"]).build().expect_err("corrupt");
     assert!(refusal.is_damaged(), "{refusal}");
     let skipping = builder_on(&fs).on_damage(OnDamage::Skip).open().expect("a broker");
-    assert_eq!(member(&skipping, "g").committed(&partition_of("t", 0)), Some(6), "the second commit is whole");
+    assert_eq!(member(&skipping, "g").committed(&partition_of("t", 0)), Some(6), "the second commit is intact");
 }

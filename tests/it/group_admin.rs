@@ -1,5 +1,5 @@
-//! Listing, describing, deleting and resetting groups. What fails here in the field: an operator is told something that
-//! is not so, or sets a group to another place and it does not go there.
+//! Listing, describing, deleting and resetting groups. These tests guard against wrong reports to the operator, and
+//! against a reset that does not take effect.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::support::{builder_on, close, drain, machine, open_on, partition_of, q
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// A machine with topic `t` of two partitions, and records of 1,000 ms, 2,000 ms and so on in both.
+/// Creates topic `t` with two partitions. Each has `records` records, with timestamps of 1,000 ms, 2,000 ms and so on.
 fn world(records: i64) -> (Simulated, Broker) {
     let fs = machine();
     let broker = open_on(&fs);
@@ -29,14 +29,14 @@ fn member(broker: &Broker, group: &str) -> Consumer {
     broker.consumer(group, Start::Earliest).topics(["t"]).max_poll_records(3).build().expect("a consumer")
 }
 
-/// Reads and commits what there is.
+/// Reads and commits all available records.
 fn read_all(mut consumer: Consumer) {
     while let Some(batch) = consumer.poll(Duration::ZERO).expect("a poll") {
         batch.commit().expect("committed");
     }
 }
 
-/// What is committed, by partition of topic `t`.
+/// Returns the group's committed offsets as (partition, offset) pairs.
 fn offsets(broker: &Broker, group: &str) -> Vec<(u32, Offset)> {
     let offsets = broker.group(group).offsets().expect("readable");
     offsets.iter().map(|committed| (committed.partition.partition, committed.offset)).collect()
@@ -48,7 +48,7 @@ fn names(broker: &Broker) -> Vec<(String, GroupState, usize)> {
 }
 
 #[test]
-fn groups_are_listed_and_nothing_is_made_for_the_asking() {
+fn groups_are_listed_and_queries_create_nothing() {
     let (fs, broker) = world(3);
     assert_eq!(names(&broker), []);
     assert_eq!(broker.group("g").offsets().expect("none"), []);
@@ -71,7 +71,7 @@ fn groups_are_listed_and_nothing_is_made_for_the_asking() {
 }
 
 #[test]
-fn a_description_says_who_reads_what_and_how_far_the_group_has_come() {
+fn describe_reports_members_assignments_and_lag() {
     let clock = Clock::manual(Timestamp(1_000_000));
     let fs = Simulated::memory();
     let broker = builder_on(&fs).clock(clock.clone()).open().expect("a broker");
@@ -86,7 +86,7 @@ fn a_description_says_who_reads_what_and_how_far_the_group_has_come() {
         let _ = first.poll(Duration::ZERO).expect("a poll");
         let _ = second.poll(Duration::ZERO).expect("a poll");
     }
-    first.seek(&partition_of("t", 0), 0).expect("in the log");
+    first.seek(&partition_of("t", 0), 0).expect("a valid offset");
     clock.advance(Duration::from_secs(5));
     while let Some(batch) = first.poll(Duration::ZERO).expect("a poll") {
         let last = batch.iter().map(|record| (record.partition(), record.offset())).last();
@@ -105,7 +105,7 @@ fn a_description_says_who_reads_what_and_how_far_the_group_has_come() {
         .map(|member| member.partitions.iter().map(|partition| partition.partition).collect())
         .collect();
     let first = described.members.iter().position(|member| member.instance.as_deref() == Some("first"));
-    let first = first.expect("it has its name");
+    let first = first.expect("the instance ID is listed");
     assert_eq!((&*parts[first], &*parts[1 - first]), (&[0, 1][..], &[2][..]));
     assert_eq!(described.members[first].idle, Some(Duration::ZERO));
     assert_eq!(described.members[1 - first].idle, Some(Duration::from_secs(5)));
@@ -132,7 +132,7 @@ fn a_group_without_members_is_described_by_its_offsets() {
 }
 
 #[test]
-fn a_topic_that_was_deleted_is_left_out_and_one_made_anew_under_its_name_begins_afresh() {
+fn deleting_topic_removes_its_committed_offsets() {
     let (_, broker) = world(3);
     small_topic(&broker, "other").producer().expect("a producer").send(Record::new("v")).expect("sent");
     read_all(broker.consumer("both", Start::Earliest).topics(["t", "other"]).build().expect("a consumer"));
@@ -151,12 +151,12 @@ fn a_topic_that_was_deleted_is_left_out_and_one_made_anew_under_its_name_begins_
 }
 
 #[test]
-fn a_deleted_group_begins_anew_and_stays_deleted_after_a_power_cut() {
+fn deleted_group_stays_deleted_after_power_cut() {
     let (fs, broker) = world(4);
     read_all(member(&broker, "g"));
     read_all(member(&broker, "other"));
     let alive = member(&broker, "g");
-    let refusal = broker.group("g").delete().expect_err("somebody reads for it");
+    let refusal = broker.group("g").delete().expect_err("the group has a member");
     assert!(matches!(&refusal, Error::GroupNotEmpty { group, members: 1 } if group == "g"), "{refusal}");
     assert_eq!(offsets(&broker, "g"), [(0, 4), (1, 4)], "nothing has changed");
     drop(alive);
@@ -164,7 +164,7 @@ fn a_deleted_group_begins_anew_and_stays_deleted_after_a_power_cut() {
     assert_eq!(broker.group("g").delete().expect_err("it is gone").kind(), "unknown_group");
     for broker in [open_on(&fs.crash(0)), broker] {
         assert_eq!(broker.group("g").describe().expect_err("it is gone").kind(), "unknown_group");
-        assert_eq!(drain(&mut member(&broker, "g")).len(), 8, "all over again");
+        assert_eq!(drain(&mut member(&broker, "g")).len(), 8, "the group reads from the start");
         assert_eq!(drain(&mut member(&broker, "other")).len(), 0);
     }
 }
@@ -183,12 +183,12 @@ fn offsets_of_single_partitions_can_be_deleted() {
     assert_eq!(group.delete_offsets(&[]).expect("nothing to do"), 0);
     assert_eq!(offsets(&open_on(&fs.crash(0)), "g"), [(0, 4)]);
     let mut reader = member(&broker, "g");
-    assert_eq!(group.delete_offsets(&[partition_of("t", 0)]).expect_err("read").kind(), "group_not_empty");
+    assert_eq!(group.delete_offsets(&[partition_of("t", 0)]).expect_err("has a member").kind(), "group_not_empty");
     assert_eq!(drain(&mut reader).len(), 4, "partition 1 from its beginning");
 }
 
 #[test]
-fn a_reset_group_goes_on_at_that_place_also_after_a_power_cut() {
+fn reset_offsets_take_effect_and_survive_power_cut() {
     let (fs, broker) = world(6);
     read_all(member(&broker, "g"));
     let group = broker.group("g");
@@ -209,13 +209,13 @@ fn a_reset_group_goes_on_at_that_place_also_after_a_power_cut() {
             assert_eq!(positions, [offset, offset], "{to:?}");
         }
     }
-    // A group that nobody has heard of yet.
+    // A group that does not exist yet can be reset too.
     broker.group("new").reset(Start::Offset(5), ["t"]).expect("set");
     assert_eq!(drain(&mut member(&broker, "new")).len(), 2);
 }
 
 #[test]
-fn a_reset_that_is_refused_has_changed_nothing() {
+fn rejected_reset_changes_nothing() {
     let (_, broker) = world(6);
     read_all(member(&broker, "g"));
     quick(&small_topic(&broker, "t")).send(Record::new("v").partition(1)).expect("sent");
@@ -224,12 +224,12 @@ fn a_reset_that_is_refused_has_changed_nothing() {
     let refusal = group.reset(Start::Offset(7), ["t"]).expect_err("partition 0 does not have it");
     let Error::OffsetOutOfRange { partition, offset: 7, first: 0, end: 6 } = &refusal else { panic!("{refusal}") };
     assert_eq!(*partition, partition_of("t", 0));
-    let kind = |refused: Result<_, Error>| refused.map(drop).expect_err("refused").kind();
+    let kind = |refused: Result<_, Error>| refused.map(drop).expect_err("rejected").kind();
     assert_eq!(kind(group.reset(Start::Earliest, ["t", "u"])), "unknown_topic");
     assert_eq!(kind(group.reset(Start::Earliest, ["t", "__consumer_offsets"])), "invalid_name");
     assert_eq!(kind(broker.group("no/name").reset(Start::Earliest, ["t"])), "invalid_name");
     let beyond = [(partition_of("t", 1), 7), (partition_of("t", 0), 7)];
-    assert_eq!(group.set_offsets(&beyond, "").expect_err("as above").kind(), "offset_out_of_range");
+    assert_eq!(group.set_offsets(&beyond, "").expect_err("past the end").kind(), "offset_out_of_range");
     let wrong = [(partition_of("t", 1), 7), (partition_of("t", 2), 0)];
     assert_eq!(group.set_offsets(&wrong, "").expect_err("no such partition").kind(), "unknown_partition");
     let alive = member(&broker, "g");
@@ -240,7 +240,7 @@ fn a_reset_that_is_refused_has_changed_nothing() {
 }
 
 #[test]
-fn offsets_can_be_set_one_by_one_with_a_note_for_people() {
+fn set_offsets_stores_offset_and_metadata_per_partition() {
     let (fs, broker) = world(6);
     let group = broker.group("g");
     let place = |partition: u32, offset: Offset| (partition_of("t", partition), offset);
@@ -257,7 +257,7 @@ fn offsets_can_be_set_one_by_one_with_a_note_for_people() {
 }
 
 #[test]
-fn a_group_is_never_set_behind_records_that_a_power_cut_takes_back() {
+fn reset_fsyncs_records_before_committing_offsets() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(64 << 10).flush_interval(None).create().expect("a topic");
@@ -265,27 +265,27 @@ fn a_group_is_never_set_behind_records_that_a_power_cut_takes_back() {
     quick(&topic).send_batch(&[Record::new("v1"), Record::new("v2")]).expect("sent");
     broker.group("g").reset(Start::Latest, ["t"]).expect("set");
     let after = open_on(&fs.crash(0));
-    let end = small_topic(&after, "t").offsets(0).expect("there").end;
+    let end = small_topic(&after, "t").offsets(0).expect("the partition exists").end;
     assert_eq!((offsets(&after, "g"), end), (vec![(0, 3)], 3));
 }
 
 #[test]
-fn what_the_disk_refuses_leaves_the_group_as_it_was() {
+fn disk_error_leaves_group_offsets_unchanged() {
     let (fs, broker) = world(6);
     let group = broker.group("g");
     fs.fail(Fault::once(FaultKind::Enospc).only(OpKind::SetLen));
-    assert!(group.reset(Start::Latest, ["t"]).expect_err("no room for the first").is_full());
-    assert_eq!(group.describe().expect_err("nothing was noted").kind(), "unknown_group");
-    group.reset(Start::Offset(3), ["t"]).expect("there is room again");
+    assert!(group.reset(Start::Latest, ["t"]).expect_err("the disk is full").is_full());
+    assert_eq!(group.describe().expect_err("nothing was committed").kind(), "unknown_group");
+    group.reset(Start::Offset(3), ["t"]).expect("space is free again");
     assert_eq!(offsets(&broker, "g"), [(0, 3), (1, 3)]);
-    // A failed sync: nobody is told that it was done.
+    // After a failed fsync, the deletion must not be reported as successful.
     fs.fail(Fault::once(FaultKind::Eio).only(OpKind::SyncData));
     assert_eq!(group.delete().expect_err("not on the disk").kind(), "fenced");
     assert_eq!(offsets(&open_on(&fs.crash(0)), "g"), [(0, 3), (1, 3)]);
 }
 
 #[test]
-fn a_member_that_stalls_for_ever_does_not_keep_its_group_from_being_deleted() {
+fn stalled_member_does_not_block_group_deletion() {
     let clock = Clock::manual(Timestamp(1_000_000));
     let broker = builder_on(&Simulated::memory()).clock(clock.clone()).open().expect("a broker");
     quick(&small_topic(&broker, "t")).send(Record::new("v")).expect("sent");
@@ -299,19 +299,19 @@ fn a_member_that_stalls_for_ever_does_not_keep_its_group_from_being_deleted() {
 }
 
 #[test]
-fn a_queue_is_a_group_that_is_read_for_as_long_as_it_is_open() {
+fn open_queue_counts_as_active_group() {
     let (_, broker) = world(3);
     let queue = broker.queue("mailers").topic("t").build().expect("a queue");
     queue.take(Duration::ZERO).expect("readable").expect("a job").ack().expect("done");
     assert_eq!(names(&broker), [("mailers".into(), GroupState::Stable, 1)]);
     let group = broker.group("mailers");
     assert_eq!(group.describe().expect("described").state, GroupState::Stable);
-    assert_eq!(group.reset(Start::Earliest, ["t"]).expect_err("it is at work").kind(), "group_not_empty");
-    assert_eq!(group.delete().expect_err("it is at work").kind(), "group_not_empty");
+    assert_eq!(group.reset(Start::Earliest, ["t"]).expect_err("the queue is open").kind(), "group_not_empty");
+    assert_eq!(group.delete().expect_err("the queue is open").kind(), "group_not_empty");
 }
 
 #[test]
-fn everything_is_refused_once_the_broker_is_closed() {
+fn group_admin_calls_fail_after_close() {
     let (_, broker) = world(3);
     read_all(member(&broker, "g"));
     let (group, other) = (broker.group("g"), broker.clone());
@@ -332,14 +332,14 @@ fn everything_is_refused_once_the_broker_is_closed() {
 }
 
 #[test]
-fn whoever_joins_while_a_group_is_set_elsewhere_begins_there_or_has_it_refused() {
-    // In the field: the operator's reset is undone by the commit of somebody who had just joined.
+fn reset_racing_with_join_applies_or_is_rejected() {
+    // Otherwise the commit of a member that has just joined could undo the operator's reset.
     let (_, broker) = world(40);
     read_all(member(&broker, "g"));
     std::thread::scope(|scope| {
         let resetting = scope.spawn(|| {
             let mut done = 0_u64;
-            until("the group is set elsewhere twenty times", || {
+            until("the group is reset twenty times", || {
                 match broker.group("g").reset(Start::Offset(done), ["t"]) {
                     Ok(_) => done += 1,
                     Err(error) => assert_eq!(error.kind(), "group_not_empty", "{error}"),
@@ -351,7 +351,7 @@ fn whoever_joins_while_a_group_is_set_elsewhere_begins_there_or_has_it_refused()
             let mut consumer = member(&broker, "g");
             let positions: Vec<_> = consumer.positions().into_iter().map(|(_, at)| at).collect();
             let committed: Vec<_> = offsets(&broker, "g").into_iter().map(|(_, at)| at).collect();
-            assert_eq!(positions, committed, "it reads from elsewhere than the group was set to");
+            assert_eq!(positions, committed, "the positions differ from the reset offsets");
             let _ = consumer.poll(Duration::ZERO).expect("a poll");
             drop(consumer);
             std::thread::yield_now();

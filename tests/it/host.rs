@@ -1,4 +1,4 @@
-//! What the host process may do around an open broker: change its working directory and spawn programs.
+//! Actions of the host process while a broker is open: changing the working directory and spawning programs.
 
 use std::process::Command;
 
@@ -7,7 +7,7 @@ use headwater::{Broker, Record};
 use crate::support::{close, directory, numbered, open_dir, small_topic, values};
 
 #[test]
-fn a_relative_data_directory_survives_a_change_of_the_working_directory() {
+fn relative_data_directory_survives_chdir() {
     // The working directory belongs to the whole process, so the test runs again in a process of its own.
     const IS_HOST: &str = "HEADWATER_TEST_CHDIR";
     let large = "x".repeat(10_000);
@@ -24,7 +24,7 @@ fn a_relative_data_directory_survives_a_change_of_the_working_directory() {
     let dir = directory();
     std::fs::create_dir(dir.path().join("elsewhere")).expect("a directory");
     let mut host = Command::new(std::env::current_exe().expect("this test program"));
-    let output = host.arg("host::a_relative_data").env(IS_HOST, "1").current_dir(&dir).output().expect("it starts");
+    let output = host.arg("host::relative_data").env(IS_HOST, "1").current_dir(&dir).output().expect("it starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
     assert_eq!(std::fs::read_dir(dir.path().join("elsewhere")).expect("a directory").count(), 0);
     let broker = open_dir(&dir.path().join("data"));
@@ -34,7 +34,7 @@ fn a_relative_data_directory_survives_a_change_of_the_working_directory() {
 }
 
 #[test]
-fn a_spawned_program_inherits_no_file_of_the_broker() {
+fn spawned_program_inherits_no_broker_file() {
     let dir = directory();
     let broker = open_dir(dir.path());
     small_topic(&broker, "t").producer().expect("a producer").send(Record::new("v0")).expect("sent");

@@ -1,5 +1,5 @@
-//! Sending again what may be stored already. What fails here in the field: an order is charged twice after a retry, or
-//! a restart leaves one out; two writers who decided by the same state both get their way.
+//! Idempotent producers and conditional sends. These tests guard against duplicates after a retry, records lost over a
+//! restart, and two conditional sends that both succeed at the same offset.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,7 +26,7 @@ fn send(producer: &mut IdempotentProducer, numbers: std::ops::Range<u64>) -> Vec
     numbers.map(|number| producer.send(number, Record::new(&format!("v{number}"))).expect("stored")).collect()
 }
 
-/// The same as one call.
+/// Sends `v<number>` for each number, in one batch.
 fn send_batch(producer: &mut IdempotentProducer, numbers: std::ops::Range<u64>) -> Result<Vec<Stored>, Error> {
     let values: Vec<_> = numbers.clone().map(|number| format!("v{number}")).collect();
     let records: Vec<_> = numbers.zip(values.iter().map(Record::new)).collect();
@@ -37,7 +37,7 @@ fn new_ones(stored: &[Stored]) -> usize {
     stored.iter().filter(|one| one.is_new()).count()
 }
 
-/// Rolls a few segments with records of nobody's.
+/// Fills about `segments` segments with records from a non-idempotent producer.
 fn fill(topic: &Topic, segments: u64) {
     let (mut plain, value) = (quick(topic), vec![b'x'; 4000]);
     for _ in 0..segments * SMALL / 4096 {
@@ -48,7 +48,7 @@ fn fill(topic: &Topic, segments: u64) {
 // ── Within a session ──
 
 #[test]
-fn a_record_that_is_sent_again_is_answered_with_its_old_offset_and_not_stored_again() {
+fn duplicate_returns_original_offset_and_is_not_stored() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = small_topic(&broker, "t");
     let mut producer = loader(&topic);
@@ -58,14 +58,14 @@ fn a_record_that_is_sent_again_is_answered_with_its_old_offset_and_not_stored_ag
     let again = send_batch(&mut producer, 11..14).expect("stored");
     assert_eq!(again, [Stored::Before(Some(at(2))), Stored::Now(at(3)), Stored::Now(at(4))]);
     assert_eq!(send(&mut producer, 12..13)[0].metadata(), Some(at(3)));
-    // Never sent, but below the last: it counts as stored, and nobody knows where.
+    // A number below the last one counts as a duplicate even if it was never sent. Its offset is unknown.
     assert_eq!(send(&mut producer, 5..6), [Stored::Before(None)]);
     assert_eq!(values(&topic), ["v", "v10", "v11", "v12", "v13"]);
-    assert_eq!(producer.last_sequence(0).expect("known"), Some(13));
+    assert_eq!(producer.last_sequence(0).expect("the last sequence"), Some(13));
 }
 
 #[test]
-fn each_record_carries_its_number_as_its_last_header() {
+fn sequence_number_is_the_last_header() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = small_topic(&broker, "t");
     loader(&topic).send(u64::MAX, Record::new("v").header("trace", b"4bf9")).expect("stored");
@@ -75,7 +75,7 @@ fn each_record_carries_its_number_as_its_last_header() {
 }
 
 #[test]
-fn a_retry_after_a_full_disk_stores_one_copy_and_nothing_gets_ahead_of_it() {
+fn retry_after_full_disk_stores_one_copy_in_order() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
@@ -84,16 +84,16 @@ fn a_retry_after_a_full_disk_stores_one_copy_and_nothing_gets_ahead_of_it() {
     let large = vec![b'x'; 15_000];
     fs.set_capacity(1);
     let refused = (3..40).find(|number| producer.send(*number, Record::new(&large)).is_err()).expect("it is full");
-    let error = producer.send(refused, Record::new(&large)).expect_err("still").error;
+    let error = producer.send(refused, Record::new(&large)).expect_err("still full").error;
     assert!(error.is_full(), "{error}");
     fs.set_capacity(u64::MAX);
 
-    // Else the record that was refused would later be taken as stored, and be lost.
-    let error = producer.send(refused + 1, Record::new("ahead")).expect_err("ahead of one that is owed").error;
+    // If a later number were accepted, the retry of the rejected record would count as a duplicate and be lost.
+    let error = producer.send(refused + 1, Record::new("ahead")).expect_err("skips a pending retry").error;
     let is_it = matches!(*error, Error::OutOfOrderSequence { expected, found, .. } if (expected, found) == (refused, refused + 1));
     assert!(is_it, "{error}");
     let error = producer.send_batch(&[(refused + 1, Record::new("a")), (refused + 2, Record::new("b"))]);
-    assert_eq!(error.expect_err("ahead").kind(), "out_of_order_sequence");
+    assert_eq!(error.expect_err("skips a pending retry").kind(), "out_of_order_sequence");
 
     let stored = producer.send_batch(&[(refused, Record::new("now")), (refused + 1, Record::new("next"))]);
     assert_eq!(new_ones(&stored.expect("stored")), 2);
@@ -104,7 +104,7 @@ fn a_retry_after_a_full_disk_stores_one_copy_and_nothing_gets_ahead_of_it() {
 }
 
 #[test]
-fn a_record_that_can_never_be_stored_can_be_left_out() {
+fn sequence_number_of_invalid_record_can_be_skipped() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").max_message_bytes(2048).open_or_create().expect("a topic");
     let mut producer = loader(&topic);
@@ -113,34 +113,34 @@ fn a_record_that_can_never_be_stored_can_be_left_out() {
     assert_eq!((refused.error.kind(), refused.into_inner().value_bytes()), ("record_too_large", Some(&large[..])));
     let error = producer.send_batch(&[(1, Record::new("v1")), (2, Record::new(&large))]).expect_err("too large");
     assert_eq!(error.kind(), "record_too_large");
-    assert_eq!(topic.offsets(0).expect("known"), 0..0, "nothing was sent");
-    let error = producer.send_batch(&[(3, Record::new("a")), (3, Record::new("b"))]).expect_err("twice");
+    assert_eq!(topic.offsets(0).expect("the partition exists"), 0..0, "nothing was sent");
+    let error = producer.send_batch(&[(3, Record::new("a")), (3, Record::new("b"))]).expect_err("repeated number");
     assert!(error.to_string().contains("3 comes behind 3"), "{error}");
     let stored = producer.send_batch(&[(1, Record::new("v1")), (3, Record::new("v3"))]).expect("stored");
     assert_eq!(new_ones(&stored), 2);
 }
 
 #[test]
-fn of_two_instances_of_a_name_the_older_one_is_fenced_at_once() {
+fn new_producer_instance_fences_older_one_immediately() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = small_topic(&broker, "t");
     let mut old = loader(&topic);
     send(&mut old, 0..2);
     let mut new = loader(&topic);
-    // Before the new one has sent anything.
+    // The old instance is fenced before the new one has sent anything.
     let error = old.send(2, Record::new("late")).expect_err("replaced").error;
     assert!(matches!(*error, Error::ProducerFenced { epoch: 0, current: 1, .. }), "{error}");
     assert_eq!(old.last_sequence(0).expect_err("replaced").kind(), "producer_fenced");
     assert_eq!(new_ones(&send(&mut new, 0..4)), 2);
     let other = topic.producer_builder().build_idempotent("other").expect("a producer");
-    assert_eq!(other.last_sequence(0).expect("known"), None, "names have nothing to do with each other");
+    assert_eq!(other.last_sequence(0).expect("the last sequence"), None, "producer names are independent");
     assert_eq!(values(&topic), numbered(0..4));
     let refusal = topic.producer_builder().build_idempotent("no/name").expect_err("not a name");
     assert_eq!(refusal.kind(), "invalid_name");
 }
 
 #[test]
-fn threads_that_take_the_same_name_from_each_other_store_each_number_once() {
+fn threads_competing_for_producer_name_store_each_number_once() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = small_topic(&broker, "t");
     const END: u64 = 400;
@@ -174,44 +174,44 @@ fn threads_that_take_the_same_name_from_each_other_store_each_number_once() {
 }
 
 #[test]
-fn each_record_has_its_partition_by_key_or_by_number_and_all_know_how_far_they_are() {
+fn sequence_numbers_are_tracked_per_partition() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").partitions(3).open_or_create().expect("a topic");
     let mut producer = loader(&topic);
-    assert_eq!(producer.stored_up_to().expect("known"), None);
+    assert_eq!(producer.stored_up_to().expect("the stored sequence"), None);
     send_batch(&mut producer, 0..9).expect("stored");
     let stored = producer.send(9, Record::new("keyed").key("customer-9")).expect("stored");
     let again = loader(&topic).send(9, Record::new("keyed").key("customer-9")).expect("stored");
     assert!(stored.is_new() && !again.is_new());
     let mut producer = loader(&topic);
     assert_eq!(new_ones(&send_batch(&mut producer, 0..9).expect("stored")), 0);
-    let last: Vec<_> = (0..3).map(|partition| producer.last_sequence(partition).expect("known")).collect();
+    let last: Vec<_> = (0..3).map(|partition| producer.last_sequence(partition).expect("the last sequence")).collect();
     assert_eq!(last.iter().flatten().max(), Some(&9));
-    assert_eq!(producer.stored_up_to().expect("known"), last.iter().flatten().min().copied());
+    assert_eq!(producer.stored_up_to().expect("the stored sequence"), last.iter().flatten().min().copied());
     assert_eq!(producer.last_sequence(3).expect_err("no such partition").kind(), "unknown_partition");
 }
 
 #[test]
-fn partitions_that_are_added_are_found_by_a_producer_that_was_there() {
+fn existing_producer_uses_added_partitions() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").partitions(1).open_or_create().expect("a topic");
     let mut producer = loader(&topic);
     send_batch(&mut producer, 0..3).expect("stored");
     topic.alter(|config| config.partitions = 3).expect("altered");
     assert_eq!(new_ones(&send_batch(&mut producer, 3..9).expect("stored")), 6);
-    let last: Vec<_> = (0..3).map(|partition| producer.last_sequence(partition).expect("known")).collect();
+    let last: Vec<_> = (0..3).map(|partition| producer.last_sequence(partition).expect("the last sequence")).collect();
     assert_eq!(last, [Some(6), Some(7), Some(8)]);
 }
 
 #[test]
-fn an_older_instance_is_refused_by_partitions_that_were_added_after_it_was_replaced() {
+fn fenced_producer_is_rejected_by_added_partitions() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").partitions(1).open_or_create().expect("a topic");
     let (mut older, mut newer) = (loader(&topic), loader(&topic));
     topic.alter(|config| config.partitions = 2).expect("altered");
     for producer in [&mut older, &mut newer] {
         let sent = producer.send(1, Record::new("v1"));
-        assert_eq!(topic.offsets(1).expect("known").end, u64::from(sent.is_ok()));
+        assert_eq!(topic.offsets(1).expect("the partition exists").end, u64::from(sent.is_ok()));
     }
     let refused = older.send(3, Record::new("v3")).expect_err("replaced").error;
     assert!(matches!(*refused, Error::ProducerFenced { epoch: 0, current: 1, .. }), "{refused}");
@@ -220,7 +220,7 @@ fn an_older_instance_is_refused_by_partitions_that_were_added_after_it_was_repla
 }
 
 #[test]
-fn what_one_partition_refused_holds_back_none_that_were_to_come_before_it_in_others() {
+fn failed_batch_must_be_retried_first_on_all_its_partitions() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = broker.topic("t").partitions(2).segment_bytes(SMALL).open_or_create().expect("a topic");
@@ -228,7 +228,7 @@ fn what_one_partition_refused_holds_back_none_that_were_to_come_before_it_in_oth
     send_batch(&mut producer, 0..2).expect("stored");
     let large = vec![b'x'; 15_000];
     fs.set_capacity(1);
-    // Partition 0 fills up first and refuses; what was given for partition 1 in the same call was not tried.
+    // Partition 0 fills up and rejects its record. The record for partition 1 in the same call is not attempted.
     let mut number = 2;
     while producer.send(number, Record::new(&large)).is_ok() {
         number += 2;
@@ -237,7 +237,7 @@ fn what_one_partition_refused_holds_back_none_that_were_to_come_before_it_in_oth
     producer.send_batch(&both).expect_err("full");
     fs.set_capacity(u64::MAX);
     for ahead in [number + 2, number + 3] {
-        let error = producer.send(ahead, Record::new("ahead")).expect_err("ahead of one that is owed").error;
+        let error = producer.send(ahead, Record::new("ahead")).expect_err("skips a pending retry").error;
         assert_eq!(error.kind(), "out_of_order_sequence");
     }
     assert_eq!(new_ones(&producer.send_batch(&both).expect("stored")), 2);
@@ -245,7 +245,7 @@ fn what_one_partition_refused_holds_back_none_that_were_to_come_before_it_in_oth
 }
 
 #[test]
-fn the_names_of_a_deleted_topic_are_forgotten_and_no_others() {
+fn deleting_topic_removes_only_its_producer_names() {
     let fs = machine();
     let broker = open_on(&fs);
     let kept = small_topic(&broker, "kept");
@@ -255,37 +255,37 @@ fn the_names_of_a_deleted_topic_are_forgotten_and_no_others() {
         broker.delete_topic("temporary").expect("deleted");
     }
     kept.producer_builder().build_idempotent("another").expect("a producer");
-    let names = fs.read_file(std::path::Path::new(DATA).join("producers")).expect("there");
+    let names = fs.read_file(std::path::Path::new(DATA).join("producers")).expect("the file exists");
     let names = String::from_utf8(names).expect("text");
     assert_eq!(names.matches("\nproducer ").count(), 2, "{names}");
     assert_eq!(new_ones(&send(&mut loader(&kept), 0..3)), 1);
 }
 
-// ── Over restarts ──
+// ── Across restarts ──
 
 #[test]
-fn a_program_goes_on_right_behind_what_it_stored_before_it_was_closed() {
+fn producer_resumes_at_last_sequence_after_close() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     send(&mut loader(&topic), 0..5);
     fill(&topic, 3);
-    let end = topic.offsets(0).expect("known").end;
+    let end = topic.offsets(0).expect("the partition exists").end;
     let snapshots = || files(&fs, &topic, ".producers");
     close(broker);
-    // So that the next session has nothing to walk.
-    let last = snapshots().pop().expect("there is one");
+    // Close writes a snapshot at the log end, so that the next session has nothing to scan.
+    let last = snapshots().pop().expect("a snapshot exists");
     assert!(last.ends_with(format!("{end:020}.producers")), "{}", last.display());
     drop(topic);
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     let mut producer = loader(&topic);
-    assert_eq!(producer.last_sequence(0).expect("known"), Some(4));
+    assert_eq!(producer.last_sequence(0).expect("the last sequence"), Some(4));
     assert_eq!(new_ones(&send(&mut producer, 0..7)), 2);
 }
 
 #[test]
-fn after_a_power_cut_what_was_synced_is_known_and_what_was_lost_is_taken_again() {
+fn after_power_cut_only_lost_records_are_stored_again() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = broker.topic("t").flush_interval(None).segment_bytes(SMALL).open_or_create().expect("a topic");
@@ -295,7 +295,7 @@ fn after_a_power_cut_what_was_synced_is_known_and_what_was_lost_is_taken_again()
     let after = open_on(&fs.crash(0));
     let topic = small_topic(&after, "t");
     let mut producer = loader(&topic);
-    assert_eq!(producer.last_sequence(0).expect("known"), Some(2));
+    assert_eq!(producer.last_sequence(0).expect("the last sequence"), Some(2));
     assert_eq!(new_ones(&send(&mut producer, 0..6)), 3);
     assert_eq!(values(&topic), numbered(0..6));
 
@@ -307,7 +307,7 @@ fn after_a_power_cut_what_was_synced_is_known_and_what_was_lost_is_taken_again()
 }
 
 #[test]
-fn a_duplicate_is_answered_only_when_it_is_as_safe_as_was_asked_for() {
+fn duplicate_is_acked_only_at_requested_durability() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = broker.topic("t").flush_interval(None).open_or_create().expect("a topic");
@@ -315,12 +315,12 @@ fn a_duplicate_is_answered_only_when_it_is_as_safe_as_was_asked_for() {
     send(&mut fast, 0..1);
     let stored = send(&mut loader(&topic), 0..1);
     assert!(!stored[0].is_new());
-    let topic = open_on(&fs.crash(0)).topic("t").open().expect("it is there");
+    let topic = open_on(&fs.crash(0)).topic("t").open().expect("opened");
     assert_eq!(values(&topic), numbered(0..1), "acked as synced, and lost");
 }
 
 #[test]
-fn after_a_failed_sync_and_a_restart_a_retry_stores_one_copy() {
+fn retry_after_failed_fsync_and_restart_stores_one_copy() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
@@ -337,14 +337,14 @@ fn after_a_failed_sync_and_a_restart_a_retry_stores_one_copy() {
 }
 
 #[test]
-fn nothing_is_stored_or_deleted_before_it_is_written_down_that_there_are_producers() {
+fn producer_snapshot_precedes_first_append_and_deletion() {
     let fs = machine();
     let topic = small_topic(&open_on(&fs), "t");
     let mut producer = loader(&topic);
     let fail = || fs.fail(Fault::once(FaultKind::Eio).only(OpKind::Rename));
     fail();
     assert_eq!(producer.send(0, Record::new("v0")).expect_err("no snapshot").error.kind(), "io");
-    assert_eq!(topic.offsets(0).expect("known"), 0..0);
+    assert_eq!(topic.offsets(0).expect("the partition exists"), 0..0);
     assert_eq!(new_ones(&send(&mut producer, 0..3)), 3);
     fail();
     assert_eq!(topic.delete_records_before(0, 3).expect_err("no snapshot").kind(), "io");
@@ -353,17 +353,17 @@ fn nothing_is_stored_or_deleted_before_it_is_written_down_that_there_are_produce
 }
 
 #[test]
-fn opening_reads_a_snapshot_and_not_the_backlog() {
+fn open_reads_producer_snapshot_instead_of_whole_log() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     send(&mut loader(&topic), 0..5);
-    // Nobody's records: the snapshots move along all the same.
+    // Snapshots advance even if the new records are not from an idempotent producer.
     fill(&topic, 6);
-    // The first one waits for the disk, the second one comes by when it has what a snapshot speaks of.
+    // The first send waits for an fsync. The second one runs when the records that a snapshot covers are durable.
     topic.producer().expect("a producer").send(Record::new("synced")).expect("sent");
     quick(&topic).send(Record::new("behind")).expect("sent");
-    let end = topic.offsets(0).expect("known").end;
+    let end = topic.offsets(0).expect("the partition exists").end;
     let snapshots = files(&fs, &topic, ".producers");
     assert_eq!(snapshots.len(), 2, "{snapshots:?}");
     drop((topic, broker));
@@ -374,16 +374,16 @@ fn opening_reads_a_snapshot_and_not_the_backlog() {
     let sealed = segments(&fs, &topic);
     drop((topic, broker));
     for path in &sealed[..sealed.len() - 3] {
-        fs.corrupt(path, |bytes| bytes.fill(0xee)).expect("it is there");
+        fs.corrupt(path, |bytes| bytes.fill(0xee)).expect("the file exists");
     }
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
-    assert_eq!(loader(&topic).last_sequence(0).expect("known"), Some(4));
-    assert_eq!(topic.offsets(0).expect("known").end, end);
+    assert_eq!(loader(&topic).last_sequence(0).expect("the last sequence"), Some(4));
+    assert_eq!(topic.offsets(0).expect("the partition exists").end, end);
 }
 
 #[test]
-fn without_its_snapshots_the_state_is_read_out_of_the_log() {
+fn producer_state_is_rebuilt_from_log_without_snapshots() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
@@ -404,27 +404,31 @@ fn without_its_snapshots_the_state_is_read_out_of_the_log() {
         }
         let broker = open_on(&fs);
         let topic = small_topic(&broker, "t");
-        assert_eq!(loader(&topic).last_sequence(0).expect("known"), Some(5), "{changed} are broken");
+        assert_eq!(
+            loader(&topic).last_sequence(0).expect("the last sequence"),
+            Some(5),
+            "{changed} snapshots are corrupt"
+        );
     }
 }
 
 #[test]
-fn what_was_stored_is_known_when_it_was_deleted_since() {
+fn producer_state_survives_record_deletion() {
     let fs = machine();
     let topic = small_topic(&open_on(&fs), "t");
     send(&mut loader(&topic), 0..5);
     topic.delete_records_before(0, 5).expect("deleted");
     for fs in [fs.crash(0), fs.kill()] {
         let topic = small_topic(&open_on(&fs), "t");
-        assert_eq!(topic.offsets(0).expect("known"), 5..5);
+        assert_eq!(topic.offsets(0).expect("the partition exists"), 5..5);
         let mut producer = loader(&topic);
-        assert_eq!(producer.last_sequence(0).expect("known"), Some(4));
+        assert_eq!(producer.last_sequence(0).expect("the last sequence"), Some(4));
         assert_eq!(new_ones(&send(&mut producer, 3..6)), 1);
     }
 }
 
 #[test]
-fn what_was_stored_is_known_when_compaction_has_left_nothing_of_it() {
+fn producer_state_survives_compaction() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(SMALL).cleanup_policy(CleanupPolicy::Compact);
@@ -438,16 +442,16 @@ fn what_was_stored_is_known_when_compaction_has_left_nothing_of_it() {
         plain.send(Record::new(&value).key("k")).expect("sent");
     }
     topic.producer().expect("a producer").send(Record::new("last").key("k")).expect("sent");
-    let kept = broker.housekeep().expect("kept");
+    let kept = broker.housekeep().expect("housekeeping succeeds");
     assert_eq!(values(&topic).iter().filter(|value| *value == "old").count(), 0, "{kept:?}");
     for fs in [fs.crash(0), fs.kill()] {
-        let topic = open_on(&fs).topic("t").open().expect("it is there");
-        assert_eq!(loader(&topic).last_sequence(0).expect("known"), Some(2));
+        let topic = open_on(&fs).topic("t").open().expect("opened");
+        assert_eq!(loader(&topic).last_sequence(0).expect("the last sequence"), Some(2));
     }
 }
 
 #[test]
-fn a_later_version_of_a_snapshot_or_of_the_names_is_refused_unread() {
+fn producers_file_with_newer_version_or_bad_checksum_is_rejected() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
@@ -456,18 +460,18 @@ fn a_later_version_of_a_snapshot_or_of_the_names_is_refused_unread() {
     close(broker);
 
     let names = fs.kill();
-    names.corrupt("/data/producers", |bytes| bytes[20] = b'2').expect("it is there");
+    names.corrupt("/data/producers", |bytes| bytes[20] = b'2').expect("the file exists");
     let topic = small_topic(&open_on(&names), "t");
     let refusal = topic.producer_builder().build_idempotent("loader").expect_err("version 2");
     assert!(matches!(refusal, Error::UnsupportedVersion { found: 2, .. }), "{refusal}");
-    names.corrupt("/data/producers", |bytes| bytes[40] ^= 1).expect("it is there");
-    names.corrupt("/data/producers", |bytes| bytes[20] = b'1').expect("it is there");
-    let refusal = topic.producer_builder().build_idempotent("loader").expect_err("damaged");
+    names.corrupt("/data/producers", |bytes| bytes[40] ^= 1).expect("the file exists");
+    names.corrupt("/data/producers", |bytes| bytes[20] = b'1').expect("the file exists");
+    let refusal = topic.producer_builder().build_idempotent("loader").expect_err("corrupt");
     assert!(refusal.to_string().contains("checksum"), "{refusal}");
 }
 
 #[test]
-fn a_topic_without_such_a_producer_has_no_file_of_them() {
+fn topic_without_idempotent_producer_has_no_producer_files() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
@@ -478,10 +482,10 @@ fn a_topic_without_such_a_producer_has_no_file_of_them() {
     assert_eq!(fs.files().iter().find(strange), None);
 }
 
-// ── At an expected offset ──
+// ── Conditional sends ──
 
 #[test]
-fn of_those_who_expect_the_same_offset_one_is_stored_and_the_others_hear_where_the_log_ends() {
+fn one_conditional_send_wins_and_others_get_log_end() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = small_topic(&broker, "t");
     const EACH: u64 = 50;
@@ -490,8 +494,8 @@ fn of_those_who_expect_the_same_offset_one_is_stored_and_the_others_hear_where_t
         thread::spawn(move || {
             let mut producer = quick(&topic);
             for _ in 0..EACH {
-                let mut expected = topic.offsets(0).expect("known").end;
-                // What is decided by what was read: the record names the offset it must get.
+                let mut expected = topic.offsets(0).expect("the partition exists").end;
+                // The value depends on the state that was read: each record contains the offset that it must get.
                 while let Err(refused) = producer.send_if_next_offset(0, expected, Record::new(&format!("v{expected}")))
                 {
                     let Error::UnexpectedOffset { expected: asked, end, .. } = *refused.error else {
@@ -511,7 +515,7 @@ fn of_those_who_expect_the_same_offset_one_is_stored_and_the_others_hear_where_t
 }
 
 #[test]
-fn records_at_an_expected_offset_are_stored_together_or_not_at_all() {
+fn conditional_batch_is_atomic() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").max_message_bytes(2048).open_or_create().expect("a topic");
     let mut producer = quick(&topic);
@@ -521,31 +525,34 @@ fn records_at_an_expected_offset_are_stored_together_or_not_at_all() {
     assert!(matches!(refusal, Error::UnexpectedOffset { expected: 0, end: 2, .. }), "{refusal}");
     let refusal = producer.send_batch_if_next_offset(0, 3, &some).expect_err("the end is 2");
     assert!(matches!(refusal, Error::UnexpectedOffset { expected: 3, end: 2, .. }), "{refusal}");
-    assert_eq!(producer.send_batch_if_next_offset(0, 2, &[]).expect_err("none").kind(), "invalid_record");
-    assert_eq!(producer.send_batch_if_next_offset(9, 2, &some).expect_err("none").kind(), "unknown_partition");
+    assert_eq!(producer.send_batch_if_next_offset(0, 2, &[]).expect_err("empty batch").kind(), "invalid_record");
+    assert_eq!(
+        producer.send_batch_if_next_offset(9, 2, &some).expect_err("no such partition").kind(),
+        "unknown_partition"
+    );
     let large = vec![0; 900];
     let many = [Record::new(&large), Record::new(&large), Record::new(&large)];
     assert_eq!(producer.send_batch_if_next_offset(0, 2, &many).expect_err("too large").kind(), "record_too_large");
     let refused = producer.send_if_next_offset(0, 7, Record::new("c")).expect_err("the end is 2");
     assert_eq!(refused.into_inner().value_bytes(), Some(&b"c"[..]), "the record comes back");
-    assert_eq!(topic.offsets(0).expect("known"), 0..2);
+    assert_eq!(topic.offsets(0).expect("the partition exists"), 0..2);
 }
 
 #[test]
-fn what_a_producer_holds_back_is_sent_before_and_counts() {
+fn conditional_send_flushes_buffered_records_first() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = small_topic(&broker, "t");
     let mut producer = patient(&topic, Acks::Appended);
-    let held = producer.send_nowait(Record::new("v0")).expect("taken");
-    let refused = producer.send_if_next_offset(0, 0, Record::new("v1")).expect_err("one was held");
+    let held = producer.send_nowait(Record::new("v0")).expect("accepted");
+    let refused = producer.send_if_next_offset(0, 0, Record::new("v1")).expect_err("a buffered record takes offset 0");
     assert!(matches!(*refused.error, Error::UnexpectedOffset { end: 1, .. }), "{}", refused.error);
-    assert_eq!(held.wait_timeout(Duration::from_secs(60)).expect("known").expect("sent"), 0);
+    assert_eq!(held.wait_timeout(Duration::from_secs(60)).expect("in time").expect("sent"), 0);
     assert_eq!(producer.send_if_next_offset(0, 1, Record::new("v1")).expect("stored").offset, 1);
     assert_eq!(values(&topic), numbered(0..2));
 }
 
 #[test]
-fn a_closed_broker_takes_nothing_more() {
+fn idempotent_and_conditional_sends_fail_after_close() {
     let fs = Simulated::new(5);
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");

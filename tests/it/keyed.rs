@@ -1,4 +1,5 @@
-//! Parallel work over keys: order within a key, commits of prefixes only, and an end that leaves no hole.
+//! Parallel processing with `for_each_key`: order within a key, commits of completed prefixes only, and shutdown
+//! without gaps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -14,7 +15,8 @@ use headwater::{Broker, Consumer, ConsumerRecord, Error, ForEachKeyError, Record
 
 use crate::support::{FOR_EVER, drain, machine, open_on, partition_of, quick, until};
 
-/// A topic in memory with so many records: values `v0`, `v1`, …, keys `k0` to `k{keys - 1}` in turn.
+/// Creates an in-memory topic with `records` records. The values are `v0`, `v1`, …, and the keys cycle through `k0` to
+/// `k{keys - 1}`.
 fn topic_of(partitions: u32, keys: usize, records: usize) -> (Broker, Topic) {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").partitions(partitions).create().expect("a topic");
@@ -44,7 +46,7 @@ fn place(record: &ConsumerRecord<'_>) -> Place {
 }
 
 #[test]
-fn ten_thousand_records_in_eight_threads_are_each_done_once_and_in_order_within_each_key() {
+fn parallel_workers_process_each_record_once_in_key_order() {
     let (broker, topic) = topic_of(4, 100, 10_000);
     let (sum, by_key) = (AtomicUsize::new(0), Mutex::new(BTreeMap::<Vec<u8>, Vec<usize>>::new()));
     let mut consumer = member(&broker);
@@ -53,7 +55,7 @@ fn ten_thousand_records_in_eight_threads_are_each_done_once_and_in_order_within_
         sum.fetch_add(number(&record), Ordering::Relaxed);
         by_key
             .lock()
-            .expect("nobody panics")
+            .expect("not poisoned")
             .entry(record.key().expect("a key").to_vec())
             .or_default()
             .push(number(&record));
@@ -62,18 +64,18 @@ fn ten_thousand_records_in_eight_threads_are_each_done_once_and_in_order_within_
     let report = report.expect("all are done");
     assert_eq!((report.records, report.skipped.len()), (10_000, 0));
     assert_eq!(sum.into_inner(), (0..10_000).sum::<usize>());
-    let by_key = by_key.into_inner().expect("nobody panics");
+    let by_key = by_key.into_inner().expect("not poisoned");
     assert_eq!(by_key.len(), 100);
     assert!(by_key.values().all(|numbers| numbers.len() == 100 && numbers.is_sorted()));
     for partition in 0..4 {
-        let end = topic.offsets(partition).expect("there").end;
+        let end = topic.offsets(partition).expect("the partition exists").end;
         assert_eq!(consumer.committed(&partition_of("t", partition)), Some(end));
     }
     assert_eq!(consumer.lag(), 0);
 }
 
 #[test]
-fn as_many_keys_as_threads_are_worked_on_at_once_and_one_key_never_twice() {
+fn different_keys_run_concurrently_and_one_key_never_does() {
     let (broker, _topic) = topic_of(1, 4, 40);
     let (at_work, met) = (Mutex::new(BTreeSet::new()), AtomicUsize::new(0));
     let mut consumer = member(&broker);
@@ -81,11 +83,11 @@ fn as_many_keys_as_threads_are_worked_on_at_once_and_one_key_never_twice() {
     until_read
         .run(|record| {
             let key = record.key().expect("a key").to_vec();
-            assert!(at_work.lock().expect("nobody panics").insert(key.clone()), "{key:?} is at work already");
-            // The first four wait for each other: they can only be of different keys.
+            assert!(at_work.lock().expect("not poisoned").insert(key.clone()), "{key:?} is already being processed");
+            // Each set of four calls waits for its other members, which requires four different keys.
             let round = met.fetch_add(1, Ordering::SeqCst) / 4;
-            until("all four keys are at work", || met.load(Ordering::SeqCst) >= 4 * (round + 1));
-            at_work.lock().expect("nobody panics").remove(&key);
+            until("all four keys are in progress", || met.load(Ordering::SeqCst) >= 4 * (round + 1));
+            at_work.lock().expect("not poisoned").remove(&key);
             Ok::<(), Infallible>(())
         })
         .expect("all are done");
@@ -93,24 +95,24 @@ fn as_many_keys_as_threads_are_worked_on_at_once_and_one_key_never_twice() {
 }
 
 #[test]
-fn records_without_a_key_are_worked_on_at_once() {
+fn keyless_records_are_processed_concurrently() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
     quick(&topic).send_batch(&["v0", "v1", "v2"].map(Record::new)).expect("sent");
     let met = AtomicUsize::new(0);
     let report = member(&broker).for_each_key(3).idle_timeout(Duration::ZERO).run(|_| {
         met.fetch_add(1, Ordering::SeqCst);
-        until("all three are at work", || met.load(Ordering::SeqCst) == 3);
+        until("all three are in progress", || met.load(Ordering::SeqCst) == 3);
         Ok::<(), Infallible>(())
     });
     assert_eq!(report.expect("all are done").records, 3);
 }
 
 #[test]
-fn a_slow_key_holds_back_neither_the_others_nor_further_polls() {
+fn slow_key_blocks_neither_other_keys_nor_polling() {
     let (broker, topic) = topic_of(1, 10, 100);
     let (others, more_sent) = (AtomicUsize::new(0), AtomicBool::new(false));
-    let mut consumer = broker.consumer("g", Start::Earliest).topics(["t"]).max_poll_records(7).build().expect("one");
+    let mut consumer = broker.consumer("g", Start::Earliest).topics(["t"]).max_poll_records(7).build().expect("built");
     let stop = Stop::new();
     let report = consumer.for_each_key(2).until(&stop).run(|record| {
         if number(&record) != 0 {
@@ -119,36 +121,40 @@ fn a_slow_key_holds_back_neither_the_others_nor_further_polls() {
         }
         until("all of the other keys are done", || others.load(Ordering::SeqCst) == 90);
         assert!(!more_sent.swap(true, Ordering::SeqCst));
-        // The other thread is asleep by now, and the feeder too.
+        // The other worker and the dispatcher are idle by now.
         send(&topic, 10, 101..102);
-        until("a new one as well", || others.load(Ordering::SeqCst) == 91);
+        until("the new record is processed", || others.load(Ordering::SeqCst) == 91);
         stop.stop();
         Ok::<(), Infallible>(())
     });
-    // The nine of its own key lie before others that were begun, so they were done as well.
+    // The other nine records of the slow key precede records that were already started, so they are processed too.
     assert_eq!(report.expect("stopped").records, 101);
     assert_eq!(consumer.committed(&partition_of("t", 0)), Some(101));
 }
 
 #[test]
-fn no_more_is_taken_than_may_be_in_flight_while_one_is_not_done() {
+fn max_in_flight_limits_records_after_a_slow_one() {
     let (broker, topic) = topic_of(1, 1_000, 1_000);
     let (behind, is_let_go) = (AtomicUsize::new(0), AtomicBool::new(false));
     let report = member(&broker).for_each_key(4).max_in_flight(10).idle_timeout(Duration::ZERO).run(|record| {
         if record.offset() == 0 {
-            until("the nine behind it are done", || behind.load(Ordering::SeqCst) == 9);
+            until("the next nine records are done", || behind.load(Ordering::SeqCst) == 9);
             is_let_go.store(true, Ordering::SeqCst);
         } else {
-            assert!(record.offset() < 10 || is_let_go.load(Ordering::SeqCst), "offset {} is begun", record.offset());
+            assert!(
+                record.offset() < 10 || is_let_go.load(Ordering::SeqCst),
+                "offset {} was started too early",
+                record.offset()
+            );
             behind.fetch_add(1, Ordering::SeqCst);
         }
         Ok::<(), Infallible>(())
     });
     assert_eq!(report.expect("all are done").records, 1_000);
-    assert_eq!(topic.offsets(0).expect("there").end, 1_000);
+    assert_eq!(topic.offsets(0).expect("the partition exists").end, 1_000);
 }
 
-/// Runs until a record fails, and says what was done, and what the error is.
+/// Runs until a record fails. Returns the records that were processed, and the error.
 fn run_until_failure(
     consumer: &mut Consumer,
     fails: impl Fn(usize) -> Option<String> + Sync,
@@ -158,14 +164,14 @@ fn run_until_failure(
         if let Some(reason) = fails(number(&record)) {
             return Err(reason);
         }
-        assert!(done.lock().expect("nobody panics under it").insert(place(&record)), "done twice");
+        assert!(done.lock().expect("not poisoned").insert(place(&record)), "done twice");
         Ok(())
     });
-    (done.into_inner().expect("nobody panics under it"), ended.expect_err("one of them fails"))
+    (done.into_inner().expect("not poisoned"), ended.expect_err("one of them fails"))
 }
 
 #[test]
-fn a_refused_record_is_named_and_all_before_it_and_nothing_behind_it_is_committed() {
+fn failed_record_is_reported_and_only_prefix_is_committed() {
     for bad in [0, 1, 500, 998, 999] {
         let (broker, topic) = topic_of(3, 20, 1_000);
         let mut consumer = member(&broker);
@@ -194,28 +200,29 @@ fn a_refused_record_is_named_and_all_before_it_and_nothing_behind_it_is_committe
                 assert_eq!(prefix, in_it, "a hole in {name}");
             }
         }
-        // The same consumer, or the next one, goes on with exactly what is left.
+        // This consumer, or a new one, continues with exactly the uncommitted records.
         let left: BTreeSet<_> = drain(&mut consumer).into_iter().map(|read| (read.partition, read.offset)).collect();
         drop(consumer);
         let again: BTreeSet<_> =
             drain(&mut member(&broker)).into_iter().map(|read| (read.partition, read.offset)).collect();
         assert_eq!(left, again);
         assert!(left.contains(&(partition, offset)));
-        let all: usize = (0..3).map(|partition| topic.offsets(partition).expect("there").end as usize).sum();
+        let all: usize =
+            (0..3).map(|partition| topic.offsets(partition).expect("the partition exists").end as usize).sum();
         assert_eq!(done.union(&left).count(), all);
     }
 }
 
 #[test]
-fn of_several_that_fail_in_a_partition_the_foremost_is_named() {
+fn lowest_failed_offset_is_reported() {
     let (broker, _topic) = topic_of(1, 1_000, 100);
     let at_work = AtomicUsize::new(0);
     let mut consumer = member(&broker);
     let (_, error) = run_until_failure(&mut consumer, |number| {
-        // The first four all fail, the last of them first.
+        // The first four records all fail, in reverse order.
         at_work.fetch_add(1, Ordering::SeqCst);
-        until("four are at work", || at_work.load(Ordering::SeqCst) >= 4);
-        until("those behind have failed", || at_work.load(Ordering::SeqCst) >= 4 + (3 - number));
+        until("four are in progress", || at_work.load(Ordering::SeqCst) >= 4);
+        until("the later records have failed", || at_work.load(Ordering::SeqCst) >= 4 + (3 - number));
         at_work.fetch_add(1, Ordering::SeqCst);
         Some(format!("{number} fails"))
     });
@@ -225,7 +232,7 @@ fn of_several_that_fail_in_a_partition_the_foremost_is_named() {
 }
 
 #[test]
-fn a_panic_in_the_work_is_told_as_a_failed_record_and_the_consumer_lives() {
+fn worker_panic_is_reported_and_consumer_stays_usable() {
     let (broker, _topic) = topic_of(1, 5, 50);
     let mut consumer = member(&broker);
     let ended = consumer.for_each_key(2).idle_timeout(Duration::ZERO).run(|record| {
@@ -245,7 +252,7 @@ fn a_panic_in_the_work_is_told_as_a_failed_record_and_the_consumer_lives() {
 }
 
 #[test]
-fn after_a_power_cut_exactly_what_was_not_committed_comes_again() {
+fn power_cut_redelivers_exactly_the_uncommitted_records() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = broker.topic("t").partitions(2).create().expect("a topic");
@@ -256,16 +263,16 @@ fn after_a_power_cut_exactly_what_was_not_committed_comes_again() {
     let committed: Vec<_> = (0..2).map(|p| consumer.committed(&partition_of("t", p)).unwrap_or_default()).collect();
     assert!(committed.iter().sum::<u64>() > 0);
     let broker = open_on(&fs.crash(0));
-    let topic = broker.topic("t").open().expect("it is there");
+    let topic = broker.topic("t").open().expect("opened");
     let again: BTreeSet<_> =
         drain(&mut member(&broker)).into_iter().map(|read| (read.partition, read.offset)).collect();
-    let end = |partition: u32| topic.offsets(partition).expect("there").end;
+    let end = |partition: u32| topic.offsets(partition).expect("the partition exists").end;
     let expected = (0..2).flat_map(|p| (committed[p as usize]..end(p)).map(move |offset| (p, offset))).collect();
     assert_eq!(again, expected);
 }
 
 #[test]
-fn commits_come_at_their_interval_and_not_only_at_the_end() {
+fn progress_is_committed_periodically() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = broker.topic("t").create().expect("a topic");
@@ -276,9 +283,9 @@ fn commits_come_at_their_interval_and_not_only_at_the_end() {
     report
         .run(|record| {
             if record.offset() >= 10 && record.offset() % 5 == 4 {
-                // What a power cut would leave at this moment: five in flight at most, the others are committed, or
-                // will be before this one returns.
-                until("the feeder commits", || {
+                // Checks what a power cut would leave now. At most five records are in flight. The earlier ones are
+                // committed, or will be before this call returns.
+                until("the dispatcher commits", || {
                     let image = fs.crash(0);
                     let committed = open_on(&image);
                     let committed = member(&committed).committed(&partition_of("t", 0)).unwrap_or_default();
@@ -293,24 +300,28 @@ fn commits_come_at_their_interval_and_not_only_at_the_end() {
 }
 
 #[test]
-fn a_stop_ends_a_run_that_waits_and_one_that_works_and_what_was_begun_leaves_no_hole() {
+fn stop_ends_busy_or_idle_run_without_gaps() {
     let (broker, _topic) = topic_of(2, 50, 2_000);
     let mut consumer = member(&broker);
     let (stop, done) = (Stop::new(), Mutex::new(BTreeSet::new()));
     let report = consumer.for_each_key(4).until(&stop).run(|record| {
-        let mut done = done.lock().expect("nobody panics under it");
+        let mut done = done.lock().expect("not poisoned");
         done.insert(place(&record));
         if done.len() == 300 {
             stop.stop();
         }
         Ok::<(), Infallible>(())
     });
-    let done = done.into_inner().expect("nobody panics under it");
+    let done = done.into_inner().expect("not poisoned");
     assert_eq!(report.expect("stopped").records, done.len() as u64);
     assert!((300..2_000).contains(&done.len()), "{} were done", done.len());
     for partition in 0..2 {
         let in_it = done.iter().filter(|done| done.0 == partition).count() as u64;
-        assert_eq!(consumer.committed(&partition_of("t", partition)).unwrap_or_default(), in_it, "nothing twice");
+        assert_eq!(
+            consumer.committed(&partition_of("t", partition)).unwrap_or_default(),
+            in_it,
+            "every processed record is committed"
+        );
     }
     assert!(stop.is_stopped());
     let again = consumer.for_each_key(4).until(&stop).run(|_| Ok::<(), Infallible>(()));
@@ -326,7 +337,7 @@ fn a_stop_ends_a_run_that_waits_and_one_that_works_and_what_was_begun_leaves_no_
 }
 
 #[test]
-fn a_consumer_without_a_group_commits_nothing_and_stands_behind_what_is_done() {
+fn run_without_group_leaves_position_after_completed_prefix() {
     let (_broker, topic) = topic_of(1, 3, 10);
     let mut consumer = topic.consumer(Start::Offset(2)).build().expect("a consumer");
     let (done, error) = run_until_failure(&mut consumer, |number| (number == 7).then(|| "no".to_owned()));
@@ -336,15 +347,15 @@ fn a_consumer_without_a_group_commits_nothing_and_stands_behind_what_is_done() {
 }
 
 #[test]
-fn the_edges_nothing_to_read_settings_of_nothing_and_a_broker_that_is_closed() {
+fn run_handles_empty_topic_zero_settings_and_closed_broker() {
     let (broker, _topic) = topic_of(1, 1, 0);
     let mut consumer = member(&broker);
     let nothing = |_: ConsumerRecord<'_>| Ok::<(), Infallible>(());
     let report =
-        consumer.for_each_key(2).idle_timeout(Duration::from_millis(1)).run(nothing).expect("nothing is there");
+        consumer.for_each_key(2).idle_timeout(Duration::from_millis(1)).run(nothing).expect("the topic is empty");
     assert_eq!(report.records, 0);
     for refusal in [consumer.for_each_key(0).run(nothing), consumer.for_each_key(1).max_in_flight(0).run(nothing)] {
-        let refusal = refusal.expect_err("none is too few");
+        let refusal = refusal.expect_err("zero is invalid");
         assert!(matches!(&refusal, ForEachKeyError::Consumer(Error::InvalidConfig { .. })), "{refusal}");
         assert!(refusal.to_string().ends_with("= 0 is refused: at least 1 is allowed"), "{refusal}");
     }
@@ -358,7 +369,7 @@ fn the_edges_nothing_to_read_settings_of_nothing_and_a_broker_that_is_closed() {
 }
 
 #[test]
-fn a_commit_that_fails_ends_the_work_and_is_told_beside_a_failed_record() {
+fn failed_commit_ends_run_and_is_reported() {
     for fails_at in [None, Some(5)] {
         let fs = machine();
         let broker = open_on(&fs);
@@ -382,11 +393,11 @@ fn a_commit_that_fails_ends_the_work_and_is_told_beside_a_failed_record() {
     }
 }
 
-/// Reads for the group until all of the topic is done by somebody, who counts into `done`.
+/// Consumes in the group and counts each record in `done`, until the members together have processed `all` records.
 fn read_with_others(consumer: &mut Consumer, stop: &Stop, done: &Mutex<BTreeMap<Place, usize>>, all: usize) {
     let run = consumer.for_each_key(2).max_in_flight(20).commit_every(FOR_EVER).until(stop);
     run.run(|record| {
-        let mut done = done.lock().expect("nobody panics under it");
+        let mut done = done.lock().expect("not poisoned");
         *done.entry(place(&record)).or_default() += 1;
         if done.len() == all {
             stop.stop();
@@ -397,7 +408,7 @@ fn read_with_others(consumer: &mut Consumer, stop: &Stop, done: &Mutex<BTreeMap<
 }
 
 #[test]
-fn partitions_that_move_between_running_members_have_no_record_done_twice_and_none_left_out() {
+fn rebalance_during_run_neither_duplicates_nor_skips_records() {
     let (broker, topic) = topic_of(6, 60, 3_000);
     let (stop, done) = (Stop::new(), Mutex::new(BTreeMap::new()));
     thread::scope(|scope| {
@@ -408,14 +419,14 @@ fn partitions_that_move_between_running_members_have_no_record_done_twice_and_no
             let so_far = 500 * (number + 1);
             until("some are done before the next one joins", || done.lock().expect("no panic").len() >= so_far);
         }
-        // One that leaves while the others work.
+        // This member leaves while the others are working.
         let (leaving, seen) = (Stop::new(), AtomicUsize::new(0));
         member(&broker)
             .for_each_key(2)
             .until(&leaving)
             .idle_timeout(Duration::from_secs(5))
             .run(|record| {
-                *done.lock().expect("nobody panics under it").entry(place(&record)).or_default() += 1;
+                *done.lock().expect("not poisoned").entry(place(&record)).or_default() += 1;
                 if seen.fetch_add(1, Ordering::SeqCst) == 20 {
                     leaving.stop();
                 }
@@ -424,19 +435,19 @@ fn partitions_that_move_between_running_members_have_no_record_done_twice_and_no
             .expect("it leaves");
         send(&topic, 60, 3_000..6_000);
     });
-    let done = done.into_inner().expect("nobody panics");
+    let done = done.into_inner().expect("not poisoned");
     assert_eq!(done.len(), 6_000);
     let twice: Vec<_> = done.iter().filter(|(_, times)| **times > 1).collect();
     assert!(twice.is_empty(), "{} are done twice: {:?}", twice.len(), twice.first());
     let consumer = member(&broker);
     for partition in 0..6 {
-        let end = topic.offsets(partition).expect("there").end;
+        let end = topic.offsets(partition).expect("the partition exists").end;
         assert_eq!(consumer.committed(&partition_of("t", partition)), Some(end));
     }
 }
 
 #[test]
-fn a_partition_whose_record_takes_too_long_goes_to_another_and_the_run_goes_on() {
+fn slow_record_causes_eviction_and_run_rejoins() {
     let clock = Clock::manual(Timestamp(0));
     let broker = Broker::builder().fs(Simulated::memory()).data_dir("/memory").min_free_bytes(0).clock(clock.clone());
     let broker = broker.open().expect("a broker");
@@ -454,30 +465,34 @@ fn a_partition_whose_record_takes_too_long_goes_to_another_and_the_run_goes_on()
         let run = scope.spawn(|| {
             let report = slow.for_each_key(2).until(&stop).run(|record| {
                 at_work.fetch_add(1, Ordering::SeqCst);
-                until("the partitions are another's", || record.offset() > 0 || is_over.load(Ordering::SeqCst));
+                until("the partitions are reassigned", || record.offset() > 0 || is_over.load(Ordering::SeqCst));
                 Ok::<(), Infallible>(())
             });
             (report, slow)
         });
-        until("both are at work", || at_work.load(Ordering::SeqCst) == 2);
+        until("both are in progress", || at_work.load(Ordering::SeqCst) == 2);
         let mut other = joining();
-        // One of the two is to be given up, which a record at work holds back; the slow one is evicted for it.
+        // One partition is revoked, but a record in progress delays its release. The slow member is evicted for the
+        // delay.
         for _ in 0..50 {
-            assert!(other.poll(Duration::from_millis(1)).expect("a poll").is_none(), "it is given up too early");
+            assert!(
+                other.poll(Duration::from_millis(1)).expect("a poll").is_none(),
+                "the partition was released too early"
+            );
         }
         let mut read = BTreeSet::new();
-        until("the other one has it", || {
+        until("the other member reads", || {
             clock.advance(Duration::from_secs(1));
             read.extend(drain(&mut other).into_iter().map(|read| read.partition));
             !read.is_empty()
         });
         drop(other);
         is_over.store(true, Ordering::SeqCst);
-        // It has joined anew, and does what was not committed, and what comes.
+        // The slow member has rejoined. It processes the uncommitted records and the new ones.
         for partition in 0..2 {
             quick(&topic).send(Record::new("v1").partition(partition)).expect("sent");
         }
-        until("it goes on", || at_work.load(Ordering::SeqCst) >= 6);
+        until("the run continues", || at_work.load(Ordering::SeqCst) >= 6);
         stop.stop();
         until("the run ends", || run.is_finished());
         let (report, slow) = run.join().expect("no panic");
@@ -489,7 +504,7 @@ fn a_partition_whose_record_takes_too_long_goes_to_another_and_the_run_goes_on()
 }
 
 #[test]
-fn a_run_that_ends_is_alive_for_as_long_as_its_last_record_takes() {
+fn stopping_run_is_not_evicted_while_finishing_last_record() {
     let clock = Clock::manual(Timestamp(0));
     let broker = Broker::builder().fs(Simulated::memory()).data_dir("/memory").min_free_bytes(0).clock(clock.clone());
     let broker = broker.open().expect("a broker");
@@ -502,13 +517,13 @@ fn a_run_that_ends_is_alive_for_as_long_as_its_last_record_takes() {
         let run = scope.spawn(|| {
             slow.for_each_key(1).until(&stop).run(|_| {
                 is_at_work.store(true, Ordering::SeqCst);
-                until("it is over", || is_over.load(Ordering::SeqCst));
+                until("the test releases the worker", || is_over.load(Ordering::SeqCst));
                 Ok::<(), Infallible>(())
             })
         });
-        until("it is at work", || is_at_work.load(Ordering::SeqCst));
+        until("the record is in progress", || is_at_work.load(Ordering::SeqCst));
         stop.stop();
-        // It soon polls no more, and waits for its record alone.
+        // The stopped run no longer polls. It only waits for its record.
         let mut lent = 0;
         for _ in 0..50 {
             clock.advance(Duration::from_secs(600));
@@ -516,6 +531,6 @@ fn a_run_that_ends_is_alive_for_as_long_as_its_last_record_takes() {
         }
         is_over.store(true, Ordering::SeqCst);
         assert_eq!(lent, 0, "the partition was taken away");
-        assert_eq!(run.join().expect("no panic").expect("it ends well").records, 1);
+        assert_eq!(run.join().expect("no panic").expect("the run succeeds").records, 1);
     });
 }

@@ -1,5 +1,5 @@
-//! Features through the public API, one module a noun: on real directories, in memory, and on a simulated machine
-//! where a fault is needed.
+//! Integration tests of the public API, with one module per feature. They run on real directories, in memory, or on a
+//! simulated file system if they need to inject a fault.
 
 mod support;
 

@@ -1,5 +1,5 @@
-//! Memory topics: made, found again, sent to and read by one group. What fails here in the field: a topic of another
-//! type answers to a name, a refused value is gone, or "full" comes a value too early or too late.
+//! Memory topics: creating, opening, sending, and reading with one group. These tests guard against opening a topic
+//! with the wrong value type, losing a rejected value, and reporting "full" one value too early or too late.
 
 use std::thread;
 use std::time::Duration;
@@ -19,45 +19,50 @@ fn names(broker: &Broker) -> Vec<String> {
 // ── Names and settings ──
 
 #[test]
-fn create_open_and_open_or_create_do_what_they_say() {
+fn create_open_and_open_or_create_respect_existing_topic() {
     let broker = broker();
-    let refusal = broker.memory_topic::<u32>("t").open().expect_err("not there");
+    let refusal = broker.memory_topic::<u32>("t").open().expect_err("does not exist");
     assert!(matches!(&refusal, Error::UnknownTopic { topic } if topic == "t"), "{refusal}");
-    assert_eq!(names(&broker), [""; 0], "asking made it");
-    let made = broker.memory_topic::<u32>("t").capacity(8).create().expect("new");
-    let refusal = broker.memory_topic::<u32>("t").create().expect_err("there already");
+    assert_eq!(names(&broker), [""; 0], "open created the topic");
+    let made = broker.memory_topic::<u32>("t").capacity(8).create().expect("created");
+    let refusal = broker.memory_topic::<u32>("t").create().expect_err("already exists");
     assert!(matches!(&refusal, Error::TopicExists { topic } if topic == "t"), "{refusal}");
-    let opened = broker.memory_topic::<u32>("t").open().expect("there");
-    // One that is there keeps its settings. One that makes no sense is refused all the same.
-    let either = broker.memory_topic::<u32>("t").capacity(64).on_full(OnFull::Reject).open_or_create().expect("there");
+    let opened = broker.memory_topic::<u32>("t").open().expect("opened");
+    // An existing topic keeps its settings, but invalid settings are still rejected.
+    let either = broker
+        .memory_topic::<u32>("t")
+        .capacity(64)
+        .on_full(OnFull::Reject)
+        .open_or_create()
+        .expect("opened or created");
     let refusal = broker.memory_topic::<u32>("t").capacity(0).open_or_create().expect_err("no capacity");
     assert!(matches!(refusal, Error::InvalidConfig { .. }), "{refusal}");
     assert_eq!((made.capacity(), opened.capacity(), either.capacity()), (8, 8, 8));
     assert_eq!((either.name().as_str(), made.clone().name().as_str()), ("t", "t"));
 
-    // One topic, however often it was opened.
+    // All handles refer to one topic.
     let mut reader = opened.consumer();
     either.producer().expect("a producer").send(7).expect("sent");
     assert_eq!((reader.recv(), reader.topic().as_str()), (Ok(7), "t"));
     assert_eq!(made.metrics().sent, 1);
 
-    broker.memory_queue::<String>("q").open_or_create().expect("new");
+    broker.memory_queue::<String>("q").open_or_create().expect("opened or created");
     assert_eq!(names(&broker), ["q", "t"]);
-    assert_eq!(broker.memory_queue::<String>("q").open().expect("there").name().as_str(), "q");
+    assert_eq!(broker.memory_queue::<String>("q").open().expect("opened").name().as_str(), "q");
 }
 
 #[test]
-fn a_memory_topic_has_a_name_of_its_own_beside_those_of_the_durable_ones() {
+fn memory_and_durable_topics_have_separate_namespaces() {
     let broker = broker();
-    let durable = broker.topic("t").create().expect("new");
-    let memory = broker.memory_topic::<u32>("t").create().expect("new, too");
+    let durable = broker.topic("t").create().expect("created");
+    let memory = broker.memory_topic::<u32>("t").create().expect("created");
     quick(&durable).send(Record::new("v0")).expect("sent");
     assert_eq!(memory.metrics().sent, 0);
     assert_eq!((names(&broker).len(), broker.topics().len()), (1, 1));
 }
 
 #[test]
-fn a_name_outside_the_grammar_is_refused_and_nothing_is_made() {
+fn invalid_name_is_rejected_and_nothing_is_created() {
     let broker = broker();
     let long = "a".repeat(250);
     for name in ["", ".", "..", "a/b", "a b", "ü", "__t", &long] {
@@ -77,7 +82,7 @@ fn a_name_outside_the_grammar_is_refused_and_nothing_is_made() {
 }
 
 #[test]
-fn a_capacity_is_rounded_up_to_a_power_of_two_and_outside_its_limits_refused() {
+fn capacity_is_rounded_to_power_of_two_and_validated() {
     assert_eq!(new_topic::<u32>().create().expect("the default").capacity(), 1024);
     for (asked, given) in [(2, 2), (3, 4), (4, 4), (1000, 1024), (1025, 2048)] {
         assert_eq!(new_topic::<u32>().capacity(asked).create().expect("allowed").capacity(), given);
@@ -98,7 +103,7 @@ fn a_capacity_is_rounded_up_to_a_power_of_two_and_outside_its_limits_refused() {
 }
 
 #[test]
-fn a_full_ring_holds_exactly_what_its_capacity_says_in_every_layout() {
+fn ring_holds_exactly_its_capacity_in_every_layout() {
     for (layout, single) in [(Layout::Dense, false), (Layout::Stamped, false), (Layout::Dense, true)] {
         for capacity in [2, 8, 1000] {
             let mut builder = new_topic().capacity(capacity).layout(layout);
@@ -108,7 +113,7 @@ fn a_full_ring_holds_exactly_what_its_capacity_says_in_every_layout() {
             let mut producer = topic.producer().expect("a producer");
             let room = topic.capacity() as u64;
             for round in 0..3 {
-                (0..room).for_each(|value| producer.try_send(round * room + value).expect("room"));
+                (0..room).for_each(|value| producer.try_send(round * room + value).expect("capacity"));
                 let refused = producer.try_send(0).expect_err("full");
                 assert!(refused.is_full() && !refused.is_closed() && refused.into_inner() == 0);
                 assert_eq!(drain(&mut reader), Vec::from_iter(round * room..(round + 1) * room));
@@ -118,10 +123,10 @@ fn a_full_ring_holds_exactly_what_its_capacity_says_in_every_layout() {
 }
 
 #[test]
-fn another_type_of_value_or_a_queue_for_a_topic_is_refused_with_both_types() {
+fn wrong_type_error_names_both_types() {
     let broker = broker();
-    broker.memory_topic::<u32>("t").create().expect("new");
-    broker.memory_queue::<u32>("q").create().expect("new");
+    broker.memory_topic::<u32>("t").create().expect("created");
+    broker.memory_queue::<u32>("q").create().expect("created");
     let refusals = [
         (
             broker.memory_topic::<i32>("t").open().expect_err("another type"),
@@ -142,16 +147,16 @@ fn another_type_of_value_or_a_queue_for_a_topic_is_refused_with_both_types() {
         let text = refusal.to_string();
         assert!(text.find(is).is_some_and(|at| text[at..].contains(asked)), "{text}");
     }
-    // Who wants a new one is told first that there is none to be had.
-    let refusal = broker.memory_topic::<i32>("t").create().expect_err("there already");
+    // `create` reports that the name is taken before it checks the type.
+    let refusal = broker.memory_topic::<i32>("t").create().expect_err("already exists");
     assert!(matches!(refusal, Error::TopicExists { .. }), "{refusal}");
-    broker.memory_topic::<u32>("t").open().expect("it is unharmed");
+    broker.memory_topic::<u32>("t").open().expect("the topic is unchanged");
 }
 
 #[test]
-fn the_name_of_a_closed_topic_is_free_again_and_the_old_handles_stay_with_the_old_one() {
+fn closed_topic_frees_its_name_and_keeps_its_handles() {
     let broker = broker();
-    let old = broker.memory_topic::<u32>("t").create().expect("new");
+    let old = broker.memory_topic::<u32>("t").create().expect("created");
     let mut old_reader = old.consumer();
     old.producer().expect("a producer").send(1).expect("sent");
     old.close();
@@ -159,45 +164,45 @@ fn the_name_of_a_closed_topic_is_free_again_and_the_old_handles_stay_with_the_ol
     let refusal = broker.memory_topic::<u32>("t").open().expect_err("closed");
     assert!(matches!(refusal, Error::UnknownTopic { .. }), "{refusal}");
 
-    // Of another type, even.
-    let new = broker.memory_topic::<String>("t").create().expect("new");
+    // The new topic may have another value type.
+    let new = broker.memory_topic::<String>("t").create().expect("created");
     assert!(old.is_closed() && !new.is_closed());
     let mut new_reader = new.consumer();
     new.producer().expect("a producer").send("a".into()).expect("sent");
     assert_eq!((old_reader.recv(), old_reader.recv()), (Ok(1), Err(RecvError::Closed)));
     assert_eq!((new_reader.recv(), new_reader.try_recv()), (Ok("a".into()), Ok(None)));
     old.close();
-    assert_eq!(names(&broker), ["t"], "the old one took the new one's name along");
+    assert_eq!(names(&broker), ["t"], "closing the old topic removed the new one");
 }
 
 #[test]
-fn values_of_a_closed_topic_whose_name_is_taken_again_are_dropped_without_a_lock() {
+fn values_of_replaced_topic_are_dropped_outside_registry_lock() {
     struct Curious(Option<Broker>);
     impl Drop for Curious {
         fn drop(&mut self) {
             if let Some(broker) = &self.0 {
-                assert_eq!(names(broker), ["t"], "asked from the drop of a value");
+                assert_eq!(names(broker), ["t"], "called from a value's drop");
             }
         }
     }
     let broker = broker();
-    let old = broker.memory_topic::<Curious>("t").create().expect("new");
+    let old = broker.memory_topic::<Curious>("t").create().expect("created");
     old.producer().expect("a producer").send(Curious(Some(broker.clone()))).expect("sent");
     old.close();
     drop(old);
     let taking = thread::spawn(move || broker.memory_topic::<u32>("t").create().map(|_| ()));
-    joined("the name is taken again", taking).expect("the name is free");
+    joined("the name is taken again", taking).expect("the name is reused");
 }
 
 // ── Sending ──
 
 #[test]
-fn a_refused_value_comes_back_with_the_reason_and_the_reason_becomes_an_error() {
+fn send_error_returns_value_and_converts_to_error() {
     let topic = new_topic().capacity(2).on_full(OnFull::Reject).create().expect("a topic");
     let _reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
     for value in ["a", "b"] {
-        producer.send(value.to_owned()).expect("room");
+        producer.send(value.to_owned()).expect("capacity");
     }
     let refused = producer.send("c".to_owned()).expect_err("full");
     assert!(refused.is_full() && refused.refused == Refused::Full(topic.name().clone()), "{refused}");
@@ -218,38 +223,38 @@ fn a_refused_value_comes_back_with_the_reason_and_the_reason_becomes_an_error() 
 }
 
 #[test]
-fn a_sender_waits_until_the_slowest_group_has_read_on() {
+fn sender_blocks_until_slowest_group_reads() {
     let topic = topic::<u32>(2);
     let (mut slow, mut fast) = (topic.consumer(), topic.consumer());
     let mut producer = topic.producer().expect("a producer");
-    producer.send(0).expect("room");
-    producer.send(1).expect("room");
+    producer.send(0).expect("capacity");
+    producer.send(1).expect("capacity");
     assert_eq!(drain(&mut fast), [0, 1]);
     let sending = thread::spawn(move || (producer.send(2), producer));
     until("the sender has waited", || topic.metrics().sent == 2);
     thread::sleep(MOMENT);
-    assert!(!sending.is_finished(), "it did not wait");
+    assert!(!sending.is_finished(), "the sender did not block");
     assert_eq!(slow.recv(), Ok(0));
-    let (sent, _producer) = joined("the sender goes on", sending);
+    let (sent, _producer) = joined("the sender resumes", sending);
     sent.expect("sent");
     assert_eq!((drain(&mut slow), drain(&mut fast)), (vec![1, 2], vec![2]));
     assert!(topic.metrics().blocked > Duration::ZERO);
 }
 
 #[test]
-fn send_timeout_waits_for_room_and_gives_the_value_back_when_the_time_is_up() {
+fn send_timeout_waits_for_capacity_then_returns_value() {
     let topic = topic::<u32>(2);
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
-    producer.send_timeout(0, Duration::ZERO).expect("room needs no time");
-    producer.send_timeout(1, Duration::MAX).expect("room");
+    producer.send_timeout(0, Duration::ZERO).expect("free capacity needs no wait");
+    producer.send_timeout(1, Duration::MAX).expect("capacity");
     for timeout in [Duration::ZERO, MOMENT] {
         let refused = producer.send_timeout(2, timeout).expect_err("full");
         assert!(refused.is_full() && refused.into_inner() == 2);
     }
     let sending = spawn_asleep(move || (producer.send_timeout(2, Duration::MAX), producer));
     assert_eq!(reader.recv(), Ok(0));
-    let (sent, mut producer) = joined("the sender goes on", sending);
+    let (sent, mut producer) = joined("the sender resumes", sending);
     sent.expect("sent");
     assert_eq!(drain(&mut reader), [1, 2]);
     topic.close();
@@ -257,16 +262,16 @@ fn send_timeout_waits_for_room_and_gives_the_value_back_when_the_time_is_up() {
 }
 
 #[test]
-fn what_is_made_on_the_way_is_made_only_where_there_is_room() {
+fn send_with_calls_closure_only_if_there_is_capacity() {
     let topic = new_topic().capacity(2).on_full(OnFull::Reject).create().expect("a topic");
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
-    producer.send_with(|| 0).expect("room");
-    producer.try_send_with(|| 1).expect("room");
-    assert!(producer.send_with(|| unreachable!("no room")).expect_err("full").is_full());
-    assert!(producer.try_send_with(|| unreachable!("no room")).expect_err("full").is_full());
+    producer.send_with(|| 0).expect("capacity");
+    producer.try_send_with(|| 1).expect("capacity");
+    assert!(producer.send_with(|| unreachable!("the ring is full")).expect_err("full").is_full());
+    assert!(producer.try_send_with(|| unreachable!("the ring is full")).expect_err("full").is_full());
     assert_eq!(drain(&mut reader), [0, 1]);
-    // Closed while it is made: it is dropped, and nobody sees it.
+    // If the topic is closed while the closure runs, the value is dropped and no consumer sees it.
     let scales = Scales::default();
     let topic = crate::memory_support::topic(2);
     let mut reader = topic.consumer();
@@ -283,7 +288,7 @@ fn what_is_made_on_the_way_is_made_only_where_there_is_room() {
 }
 
 #[test]
-fn a_batch_goes_in_from_the_front_as_far_as_there_is_room_and_the_rest_stays() {
+fn send_batch_sends_prefix_that_fits_and_keeps_rest() {
     let topic = topic::<u32>(8);
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
@@ -292,12 +297,12 @@ fn a_batch_goes_in_from_the_front_as_far_as_there_is_room_and_the_rest_stays() {
     assert_eq!(values, [8, 9, 10]);
     assert!(producer.try_send_batch(&mut values).expect_err("none was sent").is_full());
     assert_eq!(values, [8, 9, 10]);
-    assert_eq!(producer.try_send_batch(&mut Vec::new()), Ok(0), "of nothing");
+    assert_eq!(producer.try_send_batch(&mut Vec::new()), Ok(0), "an empty batch");
     assert_eq!(reader.recv(), Ok(0));
     assert_eq!((producer.try_send_batch(&mut values), &values[..]), (Ok(1), &[9, 10][..]));
     assert_eq!(drain(&mut reader), Vec::from_iter(1..9));
 
-    // Larger than the ring: it waits for room as often as it takes.
+    // A batch larger than the ring waits for capacity repeatedly.
     let mut values = Vec::from_iter(9..109);
     let sending = thread::spawn(move || (producer.send_batch(&mut values), values, producer));
     let read: Vec<_> = (9..109).map(|_| reader.recv().expect("sent")).collect();
@@ -312,17 +317,21 @@ fn a_batch_goes_in_from_the_front_as_far_as_there_is_room_and_the_rest_stays() {
 }
 
 #[test]
-fn many_values_wait_for_room_no_longer_than_they_may_and_what_was_not_sent_is_known() {
+fn batch_send_with_timeout_reports_unsent_values() {
     let topic = topic::<u32>(8);
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
     let mut values = Vec::from_iter(0..6);
-    assert_eq!((producer.send_batch_timeout(&mut values, Duration::ZERO), &values[..]), (Ok(()), &[][..]), "no time");
+    assert_eq!(
+        (producer.send_batch_timeout(&mut values, Duration::ZERO), &values[..]),
+        (Ok(()), &[][..]),
+        "zero timeout"
+    );
     assert_eq!(producer.send_slice_timeout(&[6], Duration::MAX), Ok(()));
     values.extend(7..10);
     for timeout in [Duration::ZERO, MOMENT] {
         assert!(producer.send_batch_timeout(&mut values, timeout).expect_err("full").is_full());
-        assert_eq!(values, [8, 9], "one had room");
+        assert_eq!(values, [8, 9], "one value fitted");
     }
     let refused = producer.send_slice_timeout(&[8, 9], MOMENT).expect_err("full");
     assert!(refused.is_full() && !refused.is_closed() && refused.sent == 0, "{refused}");
@@ -330,7 +339,7 @@ fn many_values_wait_for_room_no_longer_than_they_may_and_what_was_not_sent_is_kn
     assert_eq!(reader.recv(), Ok(0));
     assert_eq!((producer.try_send_slice(&[8, 9]), producer.try_send_slice(&[])), (Ok(1), Ok(0)));
 
-    // More than the ring holds, and time enough.
+    // Sends more than the ring holds, with an unlimited timeout.
     let rest = Vec::from_iter(9..100);
     let sending = spawn_asleep(move || {
         let (first, second) = rest.split_at(40);
@@ -355,7 +364,7 @@ fn many_values_wait_for_room_no_longer_than_they_may_and_what_was_not_sent_is_kn
 }
 
 #[test]
-fn a_batch_to_a_topic_that_rejects_is_sent_as_far_as_it_goes() {
+fn batch_send_under_reject_policy_sends_what_fits() {
     let topic = new_topic().capacity(4).on_full(OnFull::Reject).create().expect("a topic");
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
@@ -368,7 +377,7 @@ fn a_batch_to_a_topic_that_rejects_is_sent_as_far_as_it_goes() {
         Err(SendSliceError { sent: 2, refused: Refused::Full(topic.name().clone()) })
     );
     assert_eq!((producer.send_slice(&[]), drain(&mut reader)), (Ok(()), vec![4, 5, 6, 7]));
-    // It does not wait for room, however long it might.
+    // With `OnFull::Reject` a send never waits, whatever its timeout.
     let mut values = Vec::from_iter(8..13);
     assert!(producer.send_batch_timeout(&mut values, FOR_EVER).expect_err("one is left").is_full());
     assert_eq!(producer.send_slice_timeout(&values, FOR_EVER).map_err(|refused| refused.sent), Err(0));
@@ -376,14 +385,14 @@ fn a_batch_to_a_topic_that_rejects_is_sent_as_far_as_it_goes() {
 }
 
 #[test]
-fn a_slice_is_copied_in_order_and_a_refusal_says_how_far_it_came() {
+fn send_slice_keeps_order_and_reports_count_on_error() {
     for single in [true, false] {
         let builder = new_topic().capacity(8);
         let builder = if single { builder.single_producer() } else { builder };
         let topic = builder.create().expect("a topic");
         let mut reader = topic.consumer();
         let mut producer = topic.producer().expect("a producer");
-        producer.send_slice(&[0, 1, 2]).expect("room");
+        producer.send_slice(&[0, 1, 2]).expect("capacity");
         assert_eq!(drain(&mut reader), [0, 1, 2]);
         let values = Vec::from_iter(0..100_u32);
         let sending = thread::spawn(move || (producer.send_slice(&values), producer));
@@ -391,19 +400,20 @@ fn a_slice_is_copied_in_order_and_a_refusal_says_how_far_it_came() {
         let (sent, mut producer) = joined("the slice is sent", sending);
         assert_eq!((sent, read), (Ok(()), Vec::from_iter(0..100)));
 
-        // Closed while it waits for room: what was sent before can be read, the rest begins where it says.
+        // The topic is closed while the sender waits. The values already sent can be read, and the error gives their
+        // count.
         let values = Vec::from_iter(0..20_u32);
         let sending = thread::spawn(move || (producer.send_slice(&values), producer));
         until("the ring is full", || topic.metrics().depth == 8);
         topic.close();
-        let (sent, _) = joined("the sender hears of it", sending);
+        let (sent, _) = joined("the sender sees the close", sending);
         assert_eq!(sent, Err(SendSliceError { sent: 8, refused: Refused::Closed(topic.name().clone()) }));
         assert_eq!(drain(&mut reader), Vec::from_iter(0..8));
     }
 }
 
 #[test]
-fn room_that_an_idle_producer_has_taken_ahead_is_at_most_a_sixteenth_and_comes_back_when_it_leaves() {
+fn idle_producer_reservation_is_bounded_and_released_on_drop() {
     let sent_until_full = |topic: &Topic<u32>| {
         let mut producer = topic.producer().expect("a producer");
         (0..).find(|value| producer.try_send(*value).is_err()).expect("it fills")
@@ -412,11 +422,11 @@ fn room_that_an_idle_producer_has_taken_ahead_is_at_most_a_sixteenth_and_comes_b
         let topic = topic::<u32>(capacity);
         let _reader = topic.consumer();
         let mut idle = topic.producer().expect("a producer");
-        idle.send(0).expect("room");
+        idle.send(0).expect("capacity");
         let all = capacity as u32 - 1;
         let sent = sent_until_full(&topic);
-        assert!((all - (ahead - 1)..=all).contains(&sent), "{sent} of {all} behind one that is idle");
-        // Its own room is there.
+        assert!((all - (ahead - 1)..=all).contains(&sent), "{sent} of {all} sent while another producer is idle");
+        // The idle producer can still use the slots that it reserved.
         let own = (0..).find(|value| idle.try_send(*value).is_err()).expect("it fills");
         assert_eq!(sent + own, all);
         assert_eq!(topic.metrics().depth, capacity as u64);
@@ -424,19 +434,19 @@ fn room_that_an_idle_producer_has_taken_ahead_is_at_most_a_sixteenth_and_comes_b
     let topic = topic::<u32>(1024);
     let _reader = topic.consumer();
     let mut idle = topic.producer().expect("a producer");
-    idle.send(0).expect("room");
+    idle.send(0).expect("capacity");
     let sent = sent_until_full(&topic);
     drop(idle);
-    assert_eq!(sent + sent_until_full(&topic), 1023, "the room comes back");
+    assert_eq!(sent + sent_until_full(&topic), 1023, "the reserved slots are released");
 }
 
 #[test]
-fn with_reject_nobody_takes_room_ahead_so_full_is_exact() {
+fn reject_policy_reserves_no_slots_so_full_is_exact() {
     let topic = new_topic().capacity(1024).on_full(OnFull::Reject).create().expect("a topic");
     let _reader = topic.consumer();
     let mut producers = [(); 3].map(|()| topic.producer().expect("a producer"));
     for value in 0..1024 {
-        producers[value % 3].send(value).expect("room");
+        producers[value % 3].send(value).expect("capacity");
     }
     for producer in &mut producers {
         assert!(producer.send(0).expect_err("full").is_full());
@@ -444,19 +454,19 @@ fn with_reject_nobody_takes_room_ahead_so_full_is_exact() {
 }
 
 #[test]
-fn a_second_producer_of_a_topic_for_one_is_refused_while_the_first_lives() {
+fn single_producer_topic_rejects_second_producer() {
     let topic = new_topic().capacity(8).single_producer().create().expect("a topic");
     let mut reader = topic.consumer();
     let mut first = topic.producer().expect("the first");
     let refusal = topic.producer().expect_err("the second");
     assert!(matches!(&refusal, Error::ProducerInUse { topic } if topic == "t"), "{refusal}");
     assert!(refusal.is_retriable());
-    first.send(0).expect("room");
+    first.send(0).expect("capacity");
     drop(first);
     let mut second = topic.producer().expect("the first has left");
-    (1..8).for_each(|value| second.try_send(value).expect("the first left its room"));
+    (1..8).for_each(|value| second.try_send(value).expect("the first released its slots"));
     assert!(second.try_send(8).expect_err("full").is_full());
-    topic.producer().expect_err("the second lives");
+    topic.producer().expect_err("the second still exists");
     assert_eq!(drain(&mut reader), Vec::from_iter(0..8));
 
     let queue = new_queue::<u32>().single_producer().create().expect("a queue");
@@ -467,7 +477,7 @@ fn a_second_producer_of_a_topic_for_one_is_refused_while_the_first_lives() {
 }
 
 #[test]
-fn a_producer_of_a_closed_topic_is_refused() {
+fn closed_topic_rejects_new_producers() {
     let topic = topic::<u32>(2);
     topic.close();
     assert!(topic.producer().expect_err("closed").is_closed());
@@ -481,19 +491,19 @@ fn a_producer_of_a_closed_topic_is_refused() {
 }
 
 #[test]
-fn a_cloned_producer_is_one_more_and_keeps_the_topic_open() {
+fn cloned_producer_is_counted_and_keeps_topic_open() {
     let topic = topic::<u32>(8);
     let mut reader = topic.consumer();
     let mut one = topic.producer().expect("a producer");
     let mut two = one.try_clone().expect("another");
     assert_eq!((topic.metrics().producers, two.topic()), (2, topic.name()));
     drop(topic);
-    one.send(1).expect("room");
+    one.send(1).expect("capacity");
     drop(one);
     two.send(2).expect("it is open");
     assert_eq!(drain(&mut reader), [1, 2]);
     drop(two);
-    assert_eq!(reader.recv(), Err(RecvError::Closed), "nobody is left to send");
+    assert_eq!(reader.recv(), Err(RecvError::Closed), "no producer is left");
 
     let topic = new_topic::<u32>().single_producer().create().expect("a topic");
     let only = topic.producer().expect("the one");
@@ -501,11 +511,11 @@ fn a_cloned_producer_is_one_more_and_keeps_the_topic_open() {
 }
 
 #[test]
-fn no_refusal_takes_a_queue_for_a_topic() {
+fn queue_errors_never_mention_a_topic() {
     let queue = new_queue().capacity(2).on_full(OnFull::Reject).single_producer().create().expect("a queue");
     let mut producer = queue.producer().expect("the one");
     let mut texts = vec![queue.producer().expect_err("a second").to_string()];
-    producer.send_slice(&[1, 2]).expect("room");
+    producer.send_slice(&[1, 2]).expect("capacity");
     let full = producer.send(3).expect_err("full");
     texts.extend([full.to_string(), Error::from(full).to_string()]);
     queue.close();
@@ -521,10 +531,10 @@ fn no_refusal_takes_a_queue_for_a_topic() {
     assert!(!end.to_string().contains("topic") && !Error::from(end).to_string().contains("topic"), "{end}");
 }
 
-// ── Reading alone ──
+// ── Reading with one consumer ──
 
 #[test]
-fn a_consumer_sees_every_value_that_is_sent_from_now_on_whichever_way_it_reads() {
+fn every_receive_method_sees_values_sent_after_joining() {
     let topic = topic::<String>(64);
     let mut producer = topic.producer().expect("a producer");
     producer.send("before".into()).expect("sent");
@@ -539,11 +549,11 @@ fn a_consumer_sees_every_value_that_is_sent_from_now_on_whichever_way_it_reads()
     let sent: Vec<_> = (0..20).map(|number| format!("v{number}")).collect();
     producer.send_batch(&mut sent.clone()).expect("sent");
     assert_eq!(reader.lag(), 20);
-    let mut read = vec![reader.recv().expect("there")];
-    read.push(reader.try_recv().expect("there").expect("there"));
-    read.push(reader.recv_timeout(FOR_EVER).expect("there").expect("there"));
+    let mut read = vec![reader.recv().expect("a value")];
+    read.push(reader.try_recv().expect("a value").expect("a value"));
+    read.push(reader.recv_timeout(FOR_EVER).expect("a value").expect("a value"));
     assert_eq!(reader.recv_with(|value| read.push(value.clone())), Ok(()));
-    read.push(poll_once(reader.recv_async()).expect("there").expect("there"));
+    read.push(poll_once(reader.recv_async()).expect("a value").expect("a value"));
     assert_eq!((reader.position(), reader.lag()), (6, 15));
     assert_eq!(reader.recv_batch(&mut read, 0, FOR_EVER), Ok(0), "none were asked for");
     assert_eq!(reader.recv_batch(&mut read, 3, FOR_EVER), Ok(3));
@@ -554,7 +564,7 @@ fn a_consumer_sees_every_value_that_is_sent_from_now_on_whichever_way_it_reads()
 }
 
 #[test]
-fn a_run_that_is_lent_has_at_most_256_values_and_of_a_lossy_group_one() {
+fn poll_visits_at_most_256_values_or_one_if_lossy() {
     let topic = topic::<u32>(1024);
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
@@ -564,16 +574,16 @@ fn a_run_that_is_lent_has_at_most_256_values_and_of_a_lossy_group_one() {
         assert_eq!(reader.poll(Duration::ZERO, |value| read.push(*value)), Ok(run));
     }
     assert_eq!(read, Vec::from_iter(0..600));
-    // Of a lossy group: one, since what is held cannot be dropped.
+    // A lossy group gets one value at a time, because a borrowed value cannot be overwritten.
     let mut lossy = topic.consumer_builder().lossy().join();
-    producer.send_slice(&[600, 601]).expect("room");
+    producer.send_slice(&[600, 601]).expect("capacity");
     assert_eq!(lossy.poll(Duration::ZERO, |value| read.push(*value)), Ok(1));
     assert_eq!(lossy.recv_batch(&mut read, 9, Duration::ZERO), Ok(1));
     assert_eq!(read, Vec::from_iter(0..602));
 }
 
 #[test]
-fn whoever_waits_for_a_value_gets_it_whichever_way_it_waits() {
+fn every_blocking_receive_method_gets_the_next_value() {
     type Wait = fn(&mut headwater::memory::Consumer<u32>) -> u32;
     let ways: [Wait; 6] = [
         |reader| reader.recv().expect("sent"),
@@ -596,7 +606,7 @@ fn whoever_waits_for_a_value_gets_it_whichever_way_it_waits() {
         let mut producer = topic.producer().expect("a producer");
         let mut reader = topic.consumer();
         let reading = thread::spawn(move || ways.map(|wait| wait(&mut reader)));
-        // One at a time, so that each of them waits.
+        // Sends one value at a time, so that each method has to wait.
         for value in 1..=6 {
             until("the value before was read", || topic.metrics().depth == 0);
             producer.send(value).expect("sent");
@@ -606,11 +616,11 @@ fn whoever_waits_for_a_value_gets_it_whichever_way_it_waits() {
 }
 
 #[test]
-fn who_waits_long_sleeps_and_is_woken() {
+fn blocked_reader_and_sender_park_and_are_woken() {
     let topic = topic::<u32>(2);
     let (mut reader, mut producer) = (topic.consumer(), topic.producer().expect("a producer"));
     let reading = spawn_asleep(move || (reader.recv(), reader));
-    producer.send(7).expect("room");
+    producer.send(7).expect("capacity");
     let (value, mut reader) = joined("the reader is woken", reading);
     assert_eq!(value, Ok(7));
     let sending = spawn_asleep(move || (0..3).for_each(|value| producer.send(value).expect("sent")));
@@ -620,22 +630,22 @@ fn who_waits_long_sleeps_and_is_woken() {
 }
 
 #[test]
-fn a_value_that_is_lent_is_not_overwritten_whatever_the_policy() {
+fn borrowed_value_is_never_overwritten() {
     for on_full in [OnFull::Block, OnFull::DropOldest] {
         let topic = new_topic().capacity(4).on_full(on_full).create().expect("a topic");
         let mut lossy = topic.consumer_builder().lossy().join();
         let mut producer = topic.producer().expect("a producer");
-        producer.send(0_u32).expect("room");
+        producer.send(0_u32).expect("capacity");
         let seen = lossy.recv_with(|lent| {
-            (1..4).for_each(|value| producer.try_send(value).expect("room"));
+            (1..4).for_each(|value| producer.try_send(value).expect("capacity"));
             for _ in 0..3 {
-                let refused = producer.try_send(4).expect_err("the oldest is lent");
+                let refused = producer.try_send(4).expect_err("the oldest value is borrowed");
                 assert!(refused.is_full(), "{refused}");
             }
             *lent
         });
         assert_eq!(seen, Ok(0), "{on_full:?}");
-        producer.try_send(4).expect("it was given back");
+        producer.try_send(4).expect("the borrow has ended");
         let mut read = Vec::new();
         let mut missed = 0;
         for value in lossy.try_iter() {
@@ -649,12 +659,12 @@ fn a_value_that_is_lent_is_not_overwritten_whatever_the_policy() {
 // ── Policies ──
 
 #[test]
-fn a_topic_without_a_group_overwrites_its_oldest_values_whatever_the_policy() {
+fn topic_without_groups_overwrites_oldest_under_any_policy() {
     for on_full in [OnFull::Block, OnFull::Reject, OnFull::DropOldest] {
         let topic = new_topic().capacity(16).on_full(on_full).create().expect("a topic");
         let mut producer = topic.producer().expect("a producer");
         for value in 0..100_u32 {
-            producer.send(value).expect("nobody holds it back");
+            producer.send(value).expect("no group blocks the sender");
         }
         let metrics = topic.metrics();
         assert_eq!((metrics.sent, metrics.groups.len(), metrics.blocked), (100, 0, Duration::ZERO));
@@ -664,20 +674,20 @@ fn a_topic_without_a_group_overwrites_its_oldest_values_whatever_the_policy() {
         assert_eq!(kept, Vec::from_iter(100 - kept.len() as u32..100));
         assert_eq!(kept.len() as u64, metrics.depth);
         assert_eq!(drain(&mut topic.consumer()), [0; 0]);
-        // With a group it is as it was made.
-        (0..16).for_each(|value| producer.try_send(value).expect("room"));
+        // Once there is a group, the configured policy applies.
+        (0..16).for_each(|value| producer.try_send(value).expect("capacity"));
         assert_eq!(producer.try_send(16).is_err(), on_full != OnFull::DropOldest, "{on_full:?}");
     }
 }
 
 #[test]
-fn a_topic_that_drops_its_oldest_never_refuses_and_counts_what_each_group_missed() {
+fn drop_oldest_never_rejects_and_counts_missed_values_per_group() {
     let topic = new_topic().capacity(4).on_full(OnFull::DropOldest).create().expect("a topic");
     let (mut slow, mut fast) = (topic.consumer(), topic.group("fast").join());
     let mut producer = topic.producer().expect("a producer");
     let mut seen = Vec::new();
     for value in 0..10_u32 {
-        producer.send(value).expect("never refused");
+        producer.send(value).expect("never rejected");
         seen.push(fast.recv().expect("nothing was missed"));
     }
     assert_eq!(seen, Vec::from_iter(0..10));
@@ -694,28 +704,28 @@ fn a_topic_that_drops_its_oldest_never_refuses_and_counts_what_each_group_missed
 }
 
 #[test]
-fn the_gap_of_a_slow_reader_is_told_in_every_way_of_reading_before_the_first_value_behind_it() {
+fn every_receive_method_reports_lag_before_next_value() {
     type Read = fn(&mut headwater::memory::Consumer<u32>) -> Result<u32, RecvError>;
     let ways: [Read; 6] = [
         |reader| reader.recv(),
-        |reader| reader.try_recv().map(|value| value.expect("there")),
-        |reader| reader.recv_timeout(FOR_EVER).map(|value| value.expect("there")),
+        |reader| reader.try_recv().map(|value| value.expect("a value")),
+        |reader| reader.recv_timeout(FOR_EVER).map(|value| value.expect("a value")),
         |reader| {
             let mut first = None;
             reader.poll(FOR_EVER, |value| first = first.or(Some(*value)))?;
-            Ok(first.expect("there"))
+            Ok(first.expect("a value"))
         },
         |reader| {
             let mut values = Vec::new();
             reader.recv_batch(&mut values, 9, FOR_EVER)?;
             Ok(values[0])
         },
-        |reader| poll_once(reader.recv_async()).expect("there"),
+        |reader| poll_once(reader.recv_async()).expect("a value"),
     ];
     for (index, read) in ways.into_iter().enumerate() {
         let topic = new_topic().capacity(4).on_full(OnFull::DropOldest).create().expect("a topic");
         let mut reader = topic.consumer();
-        topic.producer().expect("a producer").send_batch(&mut Vec::from_iter(0..7)).expect("never refused");
+        topic.producer().expect("a producer").send_batch(&mut Vec::from_iter(0..7)).expect("never rejected");
         assert_eq!(read(&mut reader), Err(RecvError::Lagged(Lagged { missed: 3 })), "way {index}");
         assert_eq!(read(&mut reader), Ok(3), "way {index}");
     }

@@ -1,5 +1,5 @@
-//! Memory topics that end, and hand-overs under load. What fails here in the field: a sender or reader sleeps for ever,
-//! a value that was accepted is read by nobody, and one that came back is read all the same.
+//! Closing memory topics, and wake-ups under load. These tests guard against a sender or reader that sleeps forever, an
+//! accepted value that is never read, and a rejected value that is read anyway.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,14 +13,14 @@ use headwater::{Keep, Layout, OnFull, WaitStrategy};
 use crate::memory_support::{Scales, broker, drain, new_queue, new_topic, queue, read_to_end, take_all, topic};
 use crate::support::{FOR_EVER, PATIENCE, block_on, joined, until};
 
-// ── The end ──
+// ── Closing ──
 
 #[test]
-fn what_is_in_a_closed_topic_is_read_by_every_group_and_then_the_end() {
+fn every_group_drains_closed_topic_before_closed_error() {
     let topic = topic::<u32>(8);
     let (mut behind, mut ahead) = (topic.consumer(), topic.group("g").join());
     let mut producer = topic.producer().expect("a producer");
-    producer.send_slice(&[0, 1, 2]).expect("room");
+    producer.send_slice(&[0, 1, 2]).expect("capacity");
     assert_eq!(drain(&mut ahead), [0, 1, 2]);
     assert!(!topic.is_closed());
     topic.clone().close();
@@ -30,7 +30,7 @@ fn what_is_in_a_closed_topic_is_read_by_every_group_and_then_the_end() {
     assert_eq!(producer.try_send(3).expect_err("closed").into_inner(), 3);
     assert_eq!(ahead.recv(), Err(RecvError::Closed));
     assert_eq!(behind.iter().collect::<Vec<_>>(), [Ok(0), Ok(1), Ok(2)]);
-    // In every way, and for good.
+    // Every receive method reports the close, on every call.
     for reader in [&mut behind, &mut ahead] {
         assert_eq!(reader.recv(), Err(RecvError::Closed));
         assert_eq!(reader.try_recv(), Err(RecvError::Closed));
@@ -41,18 +41,18 @@ fn what_is_in_a_closed_topic_is_read_by_every_group_and_then_the_end() {
         assert_eq!(block_on(reader.recv_async()), Err(RecvError::Closed));
         assert_eq!((reader.iter().next(), reader.try_iter().next(), reader.lag()), (None, None, 0));
     }
-    // Who sends on and on, with what room it has, changes nothing.
+    // Further sends change nothing, even if the producer still has reserved slots.
     (0..100).for_each(|value| assert!(producer.send(value).is_err()));
     assert_eq!((topic.metrics().sent, behind.recv()), (3, Err(RecvError::Closed)));
 }
 
 #[test]
-fn a_close_wakes_all_who_wait_and_gives_senders_their_values_back() {
+fn close_wakes_all_waiters_and_returns_unsent_values() {
     for strategy in [WaitStrategy::Park, WaitStrategy::Yield, WaitStrategy::BusySpin] {
         let topic = new_topic().capacity(2).wait_strategy(strategy).create().expect("a topic");
         let reader = topic.consumer();
         let mut first = topic.producer().expect("a producer");
-        first.send_slice(&[1, 2]).expect("room");
+        first.send_slice(&[1, 2]).expect("capacity");
         let started = Arc::new(AtomicUsize::new(0));
         let senders: Vec<_> = (0..4_u32)
             .map(|way| {
@@ -72,7 +72,7 @@ fn a_close_wakes_all_who_wait_and_gives_senders_their_values_back() {
                 })
             })
             .collect();
-        // Caught up, so it waits for what will not come.
+        // This consumer is caught up, so it blocks until the close.
         let mut waiting = topic.consumer();
         let readers = [
             thread::spawn(move || waiting.recv()),
@@ -81,13 +81,13 @@ fn a_close_wakes_all_who_wait_and_gives_senders_their_values_back() {
                 move || block_on(waiting.recv_async())
             }),
         ];
-        until("all are there", || started.load(Ordering::SeqCst) == 4);
+        until("all senders have started", || started.load(Ordering::SeqCst) == 4);
         thread::sleep(Duration::from_millis(2));
         topic.close();
-        let back: Vec<_> = senders.into_iter().map(|sender| joined("a sender hears of it", sender)).collect();
+        let back: Vec<_> = senders.into_iter().map(|sender| joined("a sender sees the close", sender)).collect();
         assert_eq!(back, [10, 11, 12, 13]);
         for reader in readers {
-            assert_eq!(joined("a reader hears of it", reader), Err(RecvError::Closed));
+            assert_eq!(joined("a reader sees the close", reader), Err(RecvError::Closed));
         }
         let mut reader = reader;
         assert_eq!(read_to_end(&mut reader), (vec![1, 2], 0), "{strategy:?}");
@@ -100,15 +100,15 @@ fn closing_the_broker_closes_its_memory_topics_and_queues() {
     let topic = broker.memory_topic::<u32>("t").create().expect("a topic");
     let queue = broker.memory_queue::<u32>("q").create().expect("a queue");
     let (mut reader, mut taker) = (topic.consumer(), queue.consumer());
-    let mut producers = [topic.producer().expect("one"), queue.producer().expect("one")];
-    producers.iter_mut().for_each(|producer| producer.send(1).expect("room"));
+    let mut producers = [topic.producer().expect("a producer"), queue.producer().expect("a producer")];
+    producers.iter_mut().for_each(|producer| producer.send(1).expect("capacity"));
     let waiting = thread::spawn({
         let mut waiting = topic.consumer();
         move || waiting.recv()
     });
     let other = broker.clone();
     broker.close(PATIENCE).expect("it closes");
-    assert_eq!(joined("who waits hears of it", waiting), Err(RecvError::Closed));
+    assert_eq!(joined("the waiter sees the close", waiting), Err(RecvError::Closed));
     assert!(topic.is_closed() && queue.is_closed());
     producers.iter_mut().for_each(|producer| assert!(producer.send(2).expect_err("closed").is_closed()));
     assert_eq!((reader.recv(), reader.recv()), (Ok(1), Err(RecvError::Closed)));
@@ -126,12 +126,12 @@ fn closing_the_broker_closes_its_memory_topics_and_queues() {
 }
 
 #[test]
-fn a_topic_that_closes_after_its_producers_does_so_when_the_last_one_leaves() {
+fn close_after_producers_closes_when_last_producer_drops() {
     let topic = new_topic().capacity(4).close_after_producers().create().expect("a topic");
     let mut reader = topic.consumer();
     assert_eq!(reader.try_recv(), Ok(None), "open for the first producer");
-    let (mut one, two) = (topic.producer().expect("one"), topic.producer().expect("two"));
-    one.send(1).expect("room");
+    let (mut one, two) = (topic.producer().expect("a producer"), topic.producer().expect("two"));
+    one.send(1).expect("capacity");
     drop(one);
     assert!(!topic.is_closed());
     let reading = thread::spawn(move || read_to_end(&mut reader));
@@ -140,13 +140,13 @@ fn a_topic_that_closes_after_its_producers_does_so_when_the_last_one_leaves() {
     assert!(topic.is_closed() && topic.producer().expect_err("closed").is_closed());
 
     let queue = new_queue().close_after_producers().create().expect("a queue");
-    queue.producer().expect("a producer").send(1).expect("room");
+    queue.producer().expect("a producer").send(1).expect("capacity");
     assert!(queue.is_closed());
     assert_eq!(take_all(&mut queue.consumer()), [1]);
 }
 
 #[test]
-fn closing_from_a_visitor_and_from_the_drop_of_a_value_is_allowed() {
+fn close_is_allowed_from_callback_and_value_drop() {
     struct Last(Topic<Last>, Scales);
     impl Drop for Last {
         fn drop(&mut self) {
@@ -159,13 +159,13 @@ fn closing_from_a_visitor_and_from_the_drop_of_a_value_is_allowed() {
     let topic = new_topic().capacity(2).keep(Keep::UntilConsumed).create().expect("a topic");
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
-    producer.send(Last(topic.clone(), scales.clone())).expect("room");
-    reader.recv_with(|_| assert!(!topic.is_closed())).expect("there");
-    assert!(topic.is_closed(), "by the value that was read");
+    producer.send(Last(topic.clone(), scales.clone())).expect("capacity");
+    reader.recv_with(|_| assert!(!topic.is_closed())).expect("a value");
+    assert!(topic.is_closed(), "closed by the drop of the consumed value");
 
     let topic = crate::memory_support::topic::<u32>(4);
     let mut reader = topic.consumer();
-    topic.producer().expect("a producer").send_slice(&[1, 2, 3]).expect("room");
+    topic.producer().expect("a producer").send_slice(&[1, 2, 3]).expect("capacity");
     let mut visited = 0;
     assert_eq!(
         reader.poll(Duration::ZERO, |value| {
@@ -177,9 +177,9 @@ fn closing_from_a_visitor_and_from_the_drop_of_a_value_is_allowed() {
     assert_eq!((visited, reader.recv()), (6, Err(RecvError::Closed)));
 }
 
-// ── Under fire ──
+// ── Closing under load ──
 
-/// What four senders got in and what came back, until the topic was closed.
+/// Sends from one thread per producer until the topic is closed. Returns the accepted values and the rejected values.
 fn fire(producers: Vec<Producer<u64>>) -> (BTreeSet<u64>, BTreeSet<u64>) {
     let send = |sender: u64, mut producer: Producer<u64>| {
         move || {
@@ -212,7 +212,7 @@ fn fire(producers: Vec<Producer<u64>>) -> (BTreeSet<u64>, BTreeSet<u64>) {
                         if producer.send_batch(&mut batch).is_ok() {
                             assert!(batch.is_empty(), "{batch:?}");
                         }
-                        assert_eq!(batch, all[all.len() - batch.len()..], "what was not sent is the end");
+                        assert_eq!(batch, all[all.len() - batch.len()..], "the unsent values are a suffix");
                         accepted.extend(&all[..all.len() - batch.len()]);
                         refused.extend(batch);
                     }
@@ -221,7 +221,7 @@ fn fire(producers: Vec<Producer<u64>>) -> (BTreeSet<u64>, BTreeSet<u64>) {
                     return (accepted, refused);
                 }
             }
-            unreachable!("it is closed before")
+            unreachable!("the close ends the loop")
         }
     };
     let senders: Vec<_> =
@@ -244,7 +244,7 @@ fn each_of_several(builder: Builder<Topic<u64>>, layout: Option<Layout>) -> Buil
 }
 
 #[test]
-fn under_fire_each_accepted_value_is_read_once_by_every_group_and_a_refused_one_by_none() {
+fn close_under_load_delivers_exactly_accepted_values_to_each_group() {
     for round in 0..24 {
         let layout = [Some(Layout::Dense), Some(Layout::Stamped), None][round % 3];
         let keep = if round % 4 < 2 { Keep::UntilOverwritten } else { Keep::UntilConsumed };
@@ -297,14 +297,14 @@ fn under_fire_each_accepted_value_is_read_once_by_every_group_and_a_refused_one_
             let lost: Vec<_> = accepted.difference(&read).collect();
             assert!(lost.is_empty(), "round {round}, {who}: accepted, and never read: {lost:?}");
             let ghosts: Vec<_> = read.difference(&accepted).collect();
-            assert!(ghosts.is_empty(), "round {round}, {who}: refused, and read all the same: {ghosts:?}");
+            assert!(ghosts.is_empty(), "round {round}, {who}: rejected, but read: {ghosts:?}");
         }
         assert_eq!(topic.metrics().sent, accepted.len() as u64, "round {round}");
     }
 }
 
 #[test]
-fn under_fire_each_accepted_value_of_a_queue_is_taken_once_and_a_refused_one_never() {
+fn queue_closed_under_load_delivers_exactly_accepted_values() {
     for round in 0..16 {
         let on_full = if round % 2 == 0 { OnFull::Block } else { OnFull::DropOldest };
         let queue = new_queue::<u64>().capacity([2, 8, 64, 256][round % 4]).on_full(on_full).create().expect("a queue");
@@ -362,7 +362,7 @@ fn under_load_every_value_is_dropped_once() {
                 let senders = [(); 3].map(|()| sender(queue.producer().expect("a producer"), &scales));
                 let mut takers = [queue.consumer(), queue.consumer_with_prefetch(4)];
                 (0..500).for_each(|turn| drop(takers[turn % 2].take().expect("open")));
-                // One leaves with values on itself, and nobody takes the rest.
+                // The consumers leave, one of them with prefetched values, so the remaining values are never taken.
                 drop(takers);
                 queue.close();
                 let sent: usize = senders.into_iter().map(|sender| joined("a sender ends", sender)).sum();
@@ -386,10 +386,10 @@ fn under_load_every_value_is_dropped_once() {
     }
 }
 
-// ── Hand-overs ──
+// ── Wake-ups ──
 
 #[test]
-fn no_wake_up_is_lost_between_more_threads_and_tasks_than_cores() {
+fn no_wake_up_is_lost_with_more_threads_than_cores() {
     const EACH: u64 = 700;
     for layout in [Layout::Dense, Layout::Stamped] {
         let topic = new_topic::<u64>().capacity(2).layout(layout).create().expect("a topic");
@@ -439,7 +439,7 @@ fn no_wake_up_is_lost_between_more_threads_and_tasks_than_cores() {
 }
 
 #[test]
-fn a_value_that_goes_to_and_fro_is_never_lost_whatever_the_strategy() {
+fn ping_pong_loses_no_value_under_any_wait_strategy() {
     for (strategy, turns) in [(WaitStrategy::Park, 5_000), (WaitStrategy::Yield, 2_000), (WaitStrategy::BusySpin, 20)] {
         for single in [false, true] {
             let new = || {
@@ -447,8 +447,8 @@ fn a_value_that_goes_to_and_fro_is_never_lost_whatever_the_strategy() {
                 if single { builder.single_producer() } else { builder }.create().expect("a queue")
             };
             let (there, back) = (new(), new());
-            let (mut to, mut from) = (there.producer().expect("one"), back.consumer());
-            let (mut their_from, mut their_to) = (there.consumer(), back.producer().expect("one"));
+            let (mut to, mut from) = (there.producer().expect("a producer"), back.consumer());
+            let (mut their_from, mut their_to) = (there.consumer(), back.producer().expect("a producer"));
             let echo = thread::spawn(move || {
                 while let Ok(value) = their_from.take() {
                     their_to.send(value + 1).expect("open");

@@ -1,6 +1,5 @@
-//! Values of memory topics that are dropped, and users' code that panics. What fails here in the field: a lock or a
-//! large buffer that nobody lets go of, a value dropped twice, and a topic that stands still because somebody's
-//! `clone` failed once.
+//! Dropping the values of memory topics, and panics in user code. These tests guard against a value that is never
+//! released, a value that is dropped twice, and a topic that stalls after a panic in `clone`.
 
 use std::thread;
 use std::time::Duration;
@@ -12,52 +11,52 @@ use crate::memory_support::{Scales, broker, drain, expect_panic, new_queue, new_
 use crate::support::{FOR_EVER, joined};
 
 #[test]
-fn a_value_is_kept_until_it_is_overwritten_and_then_dropped_by_its_successor() {
+fn value_is_dropped_when_overwritten() {
     let scales = Scales::default();
     let topic = topic(4);
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
     for number in 0..10 {
-        producer.send(scales.load(number)).expect("room");
+        producer.send(scales.load(number)).expect("capacity");
         assert_eq!(reader.recv_with(|load| load.number), Ok(number));
         assert_eq!(scales.alive(), (number as i64 + 1).min(4), "after {number}");
     }
     drop((reader, producer));
-    assert_eq!(scales.alive(), 4, "they wait for who comes late");
+    assert_eq!(scales.alive(), 4, "values are kept for late consumers");
     drop(topic);
     assert_eq!(scales.alive(), 0);
 }
 
 #[test]
-fn a_value_kept_until_consumed_is_dropped_at_once_when_the_last_group_has_read_it() {
+fn until_consumed_drops_value_after_last_group_reads_it() {
     let scales = Scales::default();
     let topic = new_topic().capacity(4).keep(Keep::UntilConsumed).create().expect("a topic");
     let (mut one, mut two) = (topic.consumer(), topic.group("two").join());
     let mut producer = topic.producer().expect("a producer");
     for number in 0..3 {
-        producer.send(scales.load(number)).expect("room");
+        producer.send(scales.load(number)).expect("capacity");
     }
-    one.recv_with(|_| ()).expect("there");
+    one.recv_with(|_| ()).expect("a value");
     assert_eq!(scales.alive(), 3, "the other group has not read it");
-    two.recv_with(|_| assert_eq!(scales.alive(), 3, "it is lent")).expect("there");
+    two.recv_with(|_| assert_eq!(scales.alive(), 3, "the value is borrowed")).expect("a value");
     assert_eq!(scales.alive(), 2);
     assert_eq!(two.poll(Duration::ZERO, |_| ()), Ok(2));
     assert_eq!(scales.alive(), 2, "the first group has not read them");
-    // Nobody is left to read them.
+    // No group is left that has not read the values.
     drop(one);
     assert_eq!(scales.alive(), 0);
 
-    // A new group that begins at the oldest finds none that the others have read.
-    producer.send(scales.load(3)).expect("room");
-    two.recv_with(|_| ()).expect("there");
+    // A new group that starts at the oldest value does not see values that were already consumed.
+    producer.send(scales.load(3)).expect("capacity");
+    two.recv_with(|_| ()).expect("a value");
     let mut late = topic.consumer_builder().from_oldest().join();
     assert!(late.try_recv().expect("open").is_none());
     assert_eq!(scales.alive(), 0);
 }
 
 #[test]
-fn what_is_in_a_topic_or_queue_goes_with_its_last_handle_in_whichever_order_they_go() {
-    // Broker, topic, producer, and a consumer that has read some of the values and taken on more.
+fn values_are_dropped_with_last_handle_in_any_order() {
+    // All drop orders of broker, topic, producer, and a consumer that has read some values and prefetched more.
     let orders: Vec<[usize; 4]> = (0..256)
         .map(|code| [code / 64, code / 16 % 4, code / 4 % 4, code % 4])
         .filter(|order| (0..4).all(|part| order.contains(&part)))
@@ -71,15 +70,15 @@ fn what_is_in_a_topic_or_queue_goes_with_its_last_handle_in_whichever_order_they
         let mut reader = topic.group("g").prefetch(4).join();
         let mut producer = topic.producer().expect("a producer");
         for number in 0..14 {
-            producer.send(scales.load(number)).expect("room");
-            reader.recv_with(|load| assert_eq!(load.number, number)).expect("there");
+            producer.send(scales.load(number)).expect("capacity");
+            reader.recv_with(|load| assert_eq!(load.number, number)).expect("a value");
         }
-        (14..20).for_each(|number| producer.send(scales.load(number)).expect("room"));
-        reader.recv_with(|_| ()).expect("there");
+        (14..20).for_each(|number| producer.send(scales.load(number)).expect("capacity"));
+        reader.recv_with(|_| ()).expect("a value");
         let (mut broker, mut topic, mut producer, mut reader) =
             (Some(broker), Some(topic), Some(producer), Some(reader));
         for part in order {
-            assert!(scales.alive() >= 5, "{order:?}: dropped under a handle");
+            assert!(scales.alive() >= 5, "{order:?}: values dropped while a handle exists");
             match part {
                 0 => drop(broker.take()),
                 1 => drop(topic.take()),
@@ -94,13 +93,13 @@ fn what_is_in_a_topic_or_queue_goes_with_its_last_handle_in_whichever_order_they
         let queue: Queue<_> = broker.memory_queue("q").capacity(8).create().expect("a queue");
         let (mut taker, mut other) = (queue.consumer_with_prefetch(4), queue.consumer());
         let mut producer = queue.producer().expect("a producer");
-        (0..8).for_each(|number| producer.send(scales.load(number)).expect("room"));
-        drop((taker.take().expect("there"), other.take().expect("there")));
+        (0..8).for_each(|number| producer.send(scales.load(number)).expect("capacity"));
+        drop((taker.take().expect("a value"), other.take().expect("a value")));
         assert_eq!(scales.alive(), 6);
         let (mut broker, mut queue, mut producer) = (Some(broker), Some(queue), Some(producer));
         let mut takers = Some((taker, other));
         for part in order {
-            assert_eq!(scales.alive(), 6, "{order:?}: dropped under a handle");
+            assert_eq!(scales.alive(), 6, "{order:?}: values dropped while a handle exists");
             match part {
                 0 => drop(broker.take()),
                 1 => drop(queue.take()),
@@ -113,23 +112,23 @@ fn what_is_in_a_topic_or_queue_goes_with_its_last_handle_in_whichever_order_they
 }
 
 #[test]
-fn a_topic_outlives_its_broker_until_all_through_whom_a_value_may_come_are_gone() {
+fn topic_stays_open_while_any_handle_can_send() {
     let broker = broker();
     let topic = broker.memory_topic::<u32>("t").create().expect("a topic");
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
     assert_eq!(producer.topic().as_str(), "t");
     drop(broker);
-    producer.send(1).expect("nobody closed it");
+    producer.send(1).expect("the topic is still open");
     drop(topic);
-    producer.send(2).expect("nobody closed it");
+    producer.send(2).expect("the topic is still open");
     assert_eq!(reader.recv(), Ok(1));
     let reading = thread::spawn(move || (reader.recv(), reader.recv(), reader.recv()));
     drop(producer);
     let end = Err(RecvError::Closed);
-    assert_eq!(joined("the reader hears that nothing can come", reading), (Ok(2), end, end));
+    assert_eq!(joined("the reader sees the close", reading), (Ok(2), end, end));
 
-    // A topic's handle is enough to keep it open, and so is its broker.
+    // Either the queue handle or the broker is enough to keep the queue open.
     let broker = self::broker();
     let queue = broker.memory_queue::<u32>("q").create().expect("a queue");
     let mut taker = queue.consumer();
@@ -146,38 +145,38 @@ fn a_topic_outlives_its_broker_until_all_through_whom_a_value_may_come_are_gone(
 // ── Panics ──
 
 #[test]
-fn a_value_whose_making_panics_leaves_everything_as_it_was() {
+fn panic_in_send_with_leaves_topic_unchanged() {
     for (layout, single) in [(Layout::Dense, false), (Layout::Stamped, false), (Layout::Dense, true)] {
         let builder = new_topic().capacity(4).layout(layout);
         let topic = if single { builder.single_producer() } else { builder }.create().expect("a topic");
         let mut reader = topic.consumer();
         let mut producer = topic.producer().expect("a producer");
-        producer.send(0).expect("room");
+        producer.send(0).expect("capacity");
         for _ in 0..10 {
             expect_panic("no value", || producer.send_with(|| panic!("no value")));
             expect_panic("no value", || producer.try_send_with(|| panic!("no value")));
         }
         assert_eq!((topic.metrics().sent, drain(&mut reader)), (1, vec![0]));
-        // Its producer goes on, and all of the room is there.
-        (1..5).for_each(|value| producer.try_send(value).expect("room"));
+        // The producer can continue, with the full capacity.
+        (1..5).for_each(|value| producer.try_send(value).expect("capacity"));
         assert!(producer.try_send(5).is_err());
         assert_eq!(drain(&mut reader), [1, 2, 3, 4]);
-        // Or leaves, and its room goes to others.
+        // If the producer is dropped instead, other producers get its slots.
         expect_panic("no value", || producer.send_with(|| panic!("no value")));
         drop(producer);
         let mut producer = topic.producer().expect("a producer");
-        (5..9).for_each(|value| producer.try_send(value).expect("room"));
+        (5..9).for_each(|value| producer.try_send(value).expect("capacity"));
         assert_eq!(drain(&mut reader), [5, 6, 7, 8]);
     }
 }
 
 #[test]
-fn a_value_whose_visitor_panics_counts_as_read_and_the_rest_comes_with_the_next_call() {
+fn callback_panic_consumes_only_the_current_value() {
     let topic = topic::<u32>(16);
     let mut alone = topic.consumer();
     let mut members = [topic.group("g").prefetch(8).join(), topic.group("g").join()];
     let mut producer = topic.producer().expect("a producer");
-    (0..16).for_each(|value| producer.send(value).expect("room"));
+    (0..16).for_each(|value| producer.send(value).expect("capacity"));
     expect_panic("at the first", || alone.recv_with(|_| panic!("at the first")));
     assert_eq!((alone.position(), alone.lag()), (1, 15));
     let mut visited = Vec::new();
@@ -200,21 +199,21 @@ fn a_value_whose_visitor_panics_counts_as_read_and_the_rest_comes_with_the_next_
         })
     });
     assert_eq!(visited, [0, 1]);
-    // Whatever it had taken on itself, it or the other reads.
+    // Each value that the first member had prefetched is still read, by one of the two members.
     visited.extend(drain(one));
     visited.extend(drain(two));
     visited.sort_unstable();
     assert_eq!(visited, Vec::from_iter(0..16));
-    (16..32).for_each(|value| producer.try_send(value).expect("nothing is held any more"));
+    (16..32).for_each(|value| producer.try_send(value).expect("no value is still claimed"));
 }
 
 #[test]
-fn a_value_whose_clone_panics_counts_as_read() {
+fn value_whose_clone_panics_counts_as_read() {
     let scales = Scales::default();
     let topic = topic(8);
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
-    (0..8).for_each(|number| producer.send(scales.load(number)).expect("room"));
+    (0..8).for_each(|number| producer.send(scales.load(number)).expect("capacity"));
     scales.break_a_clone();
     expect_panic("a clone", || reader.recv());
     scales.break_a_clone();
@@ -235,13 +234,13 @@ fn a_value_whose_clone_panics_counts_as_read() {
 }
 
 #[test]
-fn a_panic_in_the_drop_of_an_overwritten_value_comes_out_of_a_send_that_has_taken_place() {
+fn drop_panic_of_overwritten_value_propagates_after_the_send() {
     let scales = Scales::default();
     let topic = topic(4);
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
     for number in 0..4 {
-        producer.send(scales.explosive(number)).expect("room");
+        producer.send(scales.explosive(number)).expect("capacity");
     }
     assert_eq!(reader.poll(Duration::ZERO, |_| ()), Ok(4));
     expect_panic("a drop", || producer.send(scales.load(4)));
@@ -253,42 +252,42 @@ fn a_panic_in_the_drop_of_an_overwritten_value_comes_out_of_a_send_that_has_take
     let mut numbers = Vec::new();
     assert_eq!(reader.poll(Duration::ZERO, |load| numbers.push(load.number)), Ok(4));
     assert_eq!(numbers, [4, 5, 6, 7]);
-    assert_eq!(scales.alive(), 4, "one of a batch was forgotten");
-    producer.send(scales.load(8)).expect("it goes on");
+    assert_eq!(scales.alive(), 4, "a value of the batch leaked");
+    producer.send(scales.load(8)).expect("the producer still works");
     drop((reader, producer, topic));
     assert_eq!(scales.alive(), 0);
 }
 
 #[test]
-fn a_panic_in_the_drop_of_a_consumed_value_stops_nobody() {
+fn drop_panic_of_consumed_value_does_not_stall_topic() {
     let scales = Scales::default();
     let topic = new_topic().capacity(4).keep(Keep::UntilConsumed).create().expect("a topic");
     let (mut one, mut two) = (topic.consumer(), topic.consumer());
     let mut producer = topic.producer().expect("a producer");
-    (0..4).for_each(|number| producer.send(scales.explosive(number)).expect("room"));
+    (0..4).for_each(|number| producer.send(scales.explosive(number)).expect("capacity"));
     assert_eq!(one.poll(Duration::ZERO, |_| ()), Ok(4));
     expect_panic("a drop", || two.recv_with(|_| ()));
     assert_eq!((scales.alive(), two.lag()), (3, 3));
-    // From a visitor that panics itself: the first panic is heard, not an abort.
-    expect_panic("the visitor", || two.recv_with(|_| panic!("the visitor")));
+    // If the callback panics as well, its panic propagates and the process does not abort.
+    expect_panic("the callback", || two.recv_with(|_| panic!("the callback")));
     assert_eq!((scales.alive(), two.lag()), (2, 2));
-    // And from a reader that leaves.
+    // A value's drop can also panic while a consumer is being dropped.
     expect_panic("a drop", || drop(two));
     assert_eq!(scales.alive(), 0);
-    (4..8).for_each(|number| producer.try_send(scales.load(number)).expect("all of the room is there"));
+    (4..8).for_each(|number| producer.try_send(scales.load(number)).expect("all slots are free"));
     assert_eq!(one.poll(Duration::ZERO, |_| ()), Ok(4));
     assert_eq!(scales.alive(), 0);
 }
 
 #[test]
-fn what_is_left_in_a_ring_is_dropped_also_past_a_drop_that_panics() {
+fn ring_drops_remaining_values_after_a_drop_panics() {
     let scales = Scales::default();
     let (topic, queue) = (topic(8), queue(8));
-    let (mut to_topic, mut to_queue) = (topic.producer().expect("one"), queue.producer().expect("one"));
+    let (mut to_topic, mut to_queue) = (topic.producer().expect("a producer"), queue.producer().expect("a producer"));
     for number in 0..5 {
         let load = |number| if number % 2 == 0 { scales.load(number) } else { scales.explosive(number) };
-        to_topic.send(load(number)).expect("room");
-        to_queue.send(load(number)).expect("room");
+        to_topic.send(load(number)).expect("capacity");
+        to_queue.send(load(number)).expect("capacity");
     }
     drop((to_topic, to_queue));
     assert_eq!(scales.alive(), 10);
@@ -299,16 +298,16 @@ fn what_is_left_in_a_ring_is_dropped_also_past_a_drop_that_panics() {
 }
 
 #[test]
-fn a_panic_in_the_drop_of_a_value_that_a_queue_drops_as_its_oldest_loses_no_room() {
+fn drop_panic_of_evicted_queue_value_loses_no_capacity() {
     let scales = Scales::default();
     let queue = new_queue().capacity(4).on_full(OnFull::DropOldest).create().expect("a queue");
     let mut producer = queue.producer().expect("a producer");
-    (0..4).for_each(|number| producer.send(scales.explosive(number)).expect("room"));
+    (0..4).for_each(|number| producer.send(scales.explosive(number)).expect("capacity"));
     for number in 0..4 {
-        // It comes out of a send that has not taken place, and whose value goes with it; the room is there.
+        // The panic aborts the send and drops its value. The slot stays available.
         expect_panic("a drop", || producer.send(scales.load(100)));
         assert_eq!(scales.alive(), 3);
-        producer.try_send(scales.load(4 + number)).expect("room");
+        producer.try_send(scales.load(4 + number)).expect("capacity");
     }
     queue.close();
     let mut taker = queue.consumer();

@@ -1,6 +1,6 @@
-//! Groups of a memory topic: they come and go, share, fall behind. What fails here in the field: a value that a leaving
-//! worker had taken on itself is read by nobody, a sender waits for a reader that is gone, and a slow screen either
-//! stops the feed or misses values without a word.
+//! Groups of a memory topic: joining, leaving, sharing and lagging. These tests guard against losing the values that a
+//! leaving member had prefetched, a sender that waits for a dropped reader, and a slow lossy reader that blocks senders
+//! or misses values without being notified.
 
 use std::sync::mpsc;
 use std::thread;
@@ -12,7 +12,7 @@ use headwater::{Keep, OnFull};
 use crate::memory_support::{Scales, drain, new_topic, read_to_end, spawn_asleep, topic};
 use crate::support::{FOR_EVER, PATIENCE, joined, until};
 
-/// How a named group stands: members, lag, dropped.
+/// Returns the member count, lag and dropped count of a named group.
 #[track_caller]
 fn group<T>(topic: &Topic<T>, name: &str) -> (usize, u64, u64) {
     let groups = topic.metrics().groups;
@@ -24,13 +24,13 @@ fn group<T>(topic: &Topic<T>, name: &str) -> (usize, u64, u64) {
 // ── Sharing ──
 
 #[test]
-fn every_group_sees_every_value_and_its_members_share_them() {
+fn each_group_sees_all_values_and_members_share_them() {
     let topic = topic::<u32>(64);
     let mut members = [topic.group("a").join(), topic.group("a").join(), topic.group("a").join()];
     let (mut other, mut alone) = (topic.group("b").join(), topic.consumer());
     let mut producer = topic.producer().expect("a producer");
-    producer.send_batch(&mut Vec::from_iter(0..60)).expect("room");
-    // In turns: one value at a time, in order, whoever asks.
+    producer.send_batch(&mut Vec::from_iter(0..60)).expect("capacity");
+    // Members receive one value at a time, in order, whichever of them calls.
     for value in 0..30 {
         assert_eq!(members[value as usize % 3].recv(), Ok(value));
     }
@@ -47,16 +47,16 @@ fn every_group_sees_every_value_and_its_members_share_them() {
     assert_eq!(rest, Vec::from_iter(30..60));
     assert_eq!(drain(&mut other), Vec::from_iter(0..60));
     assert_eq!(drain(&mut alone), Vec::from_iter(0..60));
-    // The empty name is a name; a consumer alone is of no group.
+    // The empty string is a valid group name. A standalone consumer has no group name.
     let mut nameless = [topic.group("").join(), topic.group("").join()];
-    producer.send(60).expect("room");
+    producer.send(60).expect("capacity");
     assert_eq!((nameless[0].recv(), nameless[1].try_recv()), (Ok(60), Ok(None)));
     assert_eq!(topic.metrics().groups.len(), 4);
     assert_eq!(group(&topic, "").0, 2);
 }
 
 #[test]
-fn a_member_takes_one_value_at_a_time_unless_it_was_allowed_more() {
+fn member_claims_one_value_unless_prefetch_is_set() {
     for (prefetch, most) in [(None, 1), (Some(0), 1), (Some(1), 1), (Some(8), 8), (Some(usize::MAX), 64)] {
         let topic = topic::<u32>(64);
         let with_prefetch = |topic: &Topic<u32>| match prefetch {
@@ -64,18 +64,18 @@ fn a_member_takes_one_value_at_a_time_unless_it_was_allowed_more() {
             Some(values) => topic.group("g").prefetch(values).join(),
         };
         let (mut one, idle) = (with_prefetch(&topic), with_prefetch(&topic));
-        topic.producer().expect("a producer").send_batch(&mut Vec::from_iter(0..64)).expect("room");
+        topic.producer().expect("a producer").send_batch(&mut Vec::from_iter(0..64)).expect("capacity");
         assert_eq!(one.recv(), Ok(0));
         let taken = idle.position();
         assert!((1..=most).contains(&taken) && (most == 1 || taken > 1), "{prefetch:?}: {taken} at a time");
-        assert!(taken <= 32, "{prefetch:?}: {taken} of 64, and nothing fair is left for the other");
-        // What it has taken on itself counts as its group's still.
+        assert!(taken <= 32, "{prefetch:?}: claimed {taken} of 64, more than a fair share");
+        // Prefetched values still count towards the group's lag.
         assert_eq!((one.lag(), idle.lag(), group(&topic, "g").1), (63, 63, 63));
     }
 }
 
 #[test]
-fn members_that_receive_at_once_share_without_loss_or_doubles() {
+fn concurrent_members_neither_lose_nor_duplicate_values() {
     for prefetch in [1, 7, 64] {
         let topic = topic::<u64>(16);
         let members: Vec<_> = (0..4).map(|_| topic.group("g").prefetch(prefetch).join()).collect();
@@ -87,7 +87,7 @@ fn members_that_receive_at_once_share_without_loss_or_doubles() {
         let mut all = Vec::new();
         for reader in readers {
             let (values, missed) = joined("a member ends", reader);
-            // At the end they hand each other what they have taken ahead.
+            // After the close, members take over each other's prefetched values, so order holds only without prefetch.
             assert!((prefetch > 1 || values.is_sorted()) && missed == 0);
             all.extend(values);
         }
@@ -96,35 +96,35 @@ fn members_that_receive_at_once_share_without_loss_or_doubles() {
     }
 }
 
-// ── Coming and going ──
+// ── Joining and leaving ──
 
 #[test]
-fn a_group_that_comes_later_begins_with_what_is_sent_from_then_on() {
+fn new_group_starts_at_next_value_sent() {
     let topic = topic::<u32>(16);
     let mut first = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
-    producer.send_slice(&[0, 1]).expect("room");
+    producer.send_slice(&[0, 1]).expect("capacity");
     let (mut later, mut named) = (topic.consumer(), topic.group("g").join());
-    producer.send(2).expect("room");
+    producer.send(2).expect("capacity");
     assert_eq!((drain(&mut first), drain(&mut later), drain(&mut named)), (vec![0, 1, 2], vec![2], vec![2]));
-    // One that is there goes on where it is, whatever the new member asks for.
-    producer.send_slice(&[3, 4]).expect("room");
+    // An existing group keeps its position, whatever start the new member requests.
+    producer.send_slice(&[3, 4]).expect("capacity");
     let mut second = topic.group("g").from_oldest().join();
     assert_eq!((second.recv(), named.recv(), second.try_recv()), (Ok(3), Ok(4), Ok(None)));
 }
 
 #[test]
-fn a_group_that_begins_with_the_oldest_finds_most_of_a_full_ring() {
+fn from_oldest_sees_most_of_a_full_ring() {
     let topic = topic::<u32>(1024);
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
     let mut early = topic.consumer_builder().from_oldest().join();
-    assert_eq!(early.try_recv(), Ok(None), "of an empty one");
+    assert_eq!(early.try_recv(), Ok(None), "the topic is empty");
     drop(early);
     let mut next = 0;
     for sent in [1, 700, 1024, 1500, 2000, 3000, 10_000] {
         while next < sent {
-            producer.send(next).expect("room");
+            producer.send(next).expect("capacity");
             next += 1;
             assert_eq!(reader.recv(), Ok(next - 1));
         }
@@ -134,13 +134,13 @@ fn a_group_that_begins_with_the_oldest_finds_most_of_a_full_ring() {
         assert!((least..=1024).contains(&kept), "{kept} after {sent} values");
         assert_eq!(drain(&mut late), Vec::from_iter(sent - kept..sent));
     }
-    // At least what some group has not read.
+    // A new group sees at least the values that another group has not read.
     while let Ok(()) = producer.try_send(next) {
         next += 1;
     }
     assert_eq!(next, 11_024);
     assert_eq!(drain(&mut topic.consumer_builder().from_oldest().join()), Vec::from_iter(10_000..11_024));
-    // And on a closed topic: what is left, and the end.
+    // On a closed topic, a new group reads the remaining values and then gets `Closed`.
     topic.close();
     let (left, missed) = read_to_end(&mut topic.group("late").from_oldest().join());
     assert_eq!((left, missed), (Vec::from_iter(10_000..11_024), 0));
@@ -148,10 +148,10 @@ fn a_group_that_begins_with_the_oldest_finds_most_of_a_full_ring() {
 }
 
 #[test]
-fn a_group_that_begins_with_the_oldest_holds_its_values_from_then_on() {
+fn from_oldest_group_protects_its_values_from_overwrite() {
     let topic = topic::<u32>(8);
     let mut producer = topic.producer().expect("a producer");
-    (0..100).for_each(|value| producer.send(value).expect("nobody holds it back"));
+    (0..100).for_each(|value| producer.send(value).expect("no group blocks the sender"));
     let mut late = topic.group("late").from_oldest().join();
     let kept = late.lag() as u32;
     let room = (100..).find(|value| producer.try_send(*value).is_err()).expect("it fills") - 100;
@@ -160,24 +160,24 @@ fn a_group_that_begins_with_the_oldest_holds_its_values_from_then_on() {
 }
 
 #[test]
-fn what_a_leaving_member_had_taken_and_not_read_goes_to_the_others() {
+fn prefetched_values_of_leaving_member_go_to_others() {
     let topic = topic::<u32>(32);
     let mut leaving = topic.group("g").prefetch(8).join();
     let mut staying = topic.group("g").join();
     let mut producer = topic.producer().expect("a producer");
-    producer.send_batch(&mut Vec::from_iter(0..32)).expect("room");
+    producer.send_batch(&mut Vec::from_iter(0..32)).expect("capacity");
     assert_eq!(leaving.recv(), Ok(0));
     assert_eq!(staying.recv(), Ok(8));
     assert_eq!(group(&topic, "g"), (2, 30, 0));
     drop(leaving);
-    assert_eq!(group(&topic, "g"), (1, 30, 0), "what it gave back is unread");
-    assert_eq!(staying.lag(), 30, "what it gave back is unread");
-    // It comes before what is younger.
+    assert_eq!(group(&topic, "g"), (1, 30, 0), "returned values count as lag");
+    assert_eq!(staying.lag(), 30, "returned values count as lag");
+    // Returned values are delivered before newer ones.
     let expected: Vec<_> = (1..8).chain(9..32).collect();
     assert_eq!(drain(&mut staying), expected);
     assert_eq!(staying.lag(), 0);
-    producer.send_batch(&mut Vec::from_iter(32..64)).expect("all of the room is there");
-    // Also from a closed topic.
+    producer.send_batch(&mut Vec::from_iter(32..64)).expect("all slots are free");
+    // Prefetched values are returned on a closed topic too.
     let mut leaving = topic.group("g").prefetch(8).join();
     assert_eq!(leaving.recv(), Ok(32));
     topic.close();
@@ -186,10 +186,10 @@ fn what_a_leaving_member_had_taken_and_not_read_goes_to_the_others() {
 }
 
 #[test]
-fn what_is_given_back_is_handed_on_in_parts_and_can_be_given_back_again() {
+fn returned_values_can_be_split_and_returned_again() {
     let topic = topic::<u32>(32);
     let mut leaving = topic.group("g").prefetch(16).join();
-    topic.producer().expect("a producer").send_batch(&mut Vec::from_iter(0..32)).expect("room");
+    topic.producer().expect("a producer").send_batch(&mut Vec::from_iter(0..32)).expect("capacity");
     assert_eq!(leaving.recv(), Ok(0));
     let mut second = topic.group("g").prefetch(4).join();
     drop(leaving);
@@ -197,7 +197,7 @@ fn what_is_given_back_is_handed_on_in_parts_and_can_be_given_back_again() {
     assert_eq!(second.recv(), Ok(1));
     let mut third = topic.group("g").join();
     let mut batch = Vec::new();
-    assert_eq!(third.recv_batch(&mut batch, usize::MAX, FOR_EVER), Ok(11), "2 to 4 are the second's");
+    assert_eq!(third.recv_batch(&mut batch, usize::MAX, FOR_EVER), Ok(11), "the second member holds 2 to 4");
     assert_eq!(batch, Vec::from_iter(5..16));
     drop(second);
     assert_eq!(drain(&mut third), Vec::from_iter((2..5).chain(16..32)));
@@ -205,10 +205,10 @@ fn what_is_given_back_is_handed_on_in_parts_and_can_be_given_back_again() {
 }
 
 #[test]
-fn what_several_left_behind_comes_oldest_first() {
+fn values_returned_by_several_members_come_oldest_first() {
     let topic = topic::<u32>(64);
     let mut members: Vec<_> = (0..4).map(|_| topic.group("g").prefetch(4).join()).collect();
-    topic.producer().expect("a producer").send_batch(&mut Vec::from_iter(0..64)).expect("room");
+    topic.producer().expect("a producer").send_batch(&mut Vec::from_iter(0..64)).expect("capacity");
     for (member, first) in members.iter_mut().zip([0, 4, 8, 12]) {
         assert_eq!(member.recv(), Ok(first));
     }
@@ -221,46 +221,46 @@ fn what_several_left_behind_comes_oldest_first() {
 }
 
 #[test]
-fn a_member_that_waits_is_woken_by_what_another_gives_back() {
+fn waiting_member_is_woken_by_returned_values() {
     let topic = topic::<u32>(32);
     let mut leaving = topic.group("g").prefetch(8).join();
-    topic.producer().expect("a producer").send_slice(&[0, 1, 2]).expect("room");
+    topic.producer().expect("a producer").send_slice(&[0, 1, 2]).expect("capacity");
     assert_eq!(leaving.recv(), Ok(0));
     let mut staying = topic.group("g").join();
     let reading = spawn_asleep(move || [staying.recv(), staying.recv()]);
     drop(leaving);
-    assert_eq!(joined("the other reads on", reading), [Ok(1), Ok(2)]);
+    assert_eq!(joined("the other member is woken", reading), [Ok(1), Ok(2)]);
 }
 
 #[test]
-fn the_last_member_takes_its_group_along_and_frees_who_waited_for_it() {
+fn dropping_last_member_removes_group_and_unblocks_senders() {
     let topic = topic::<u32>(4);
     let members = [topic.group("g").prefetch(4).join(), topic.group("g").join()];
     let mut producer = topic.producer().expect("a producer");
-    (0..4).for_each(|value| producer.send(value).expect("room"));
+    (0..4).for_each(|value| producer.send(value).expect("capacity"));
     let sending = thread::spawn(move || {
         (4..10).for_each(|value| producer.send(value).expect("open"));
         producer
     });
-    until("the sender is there", || topic.metrics().sent == 4);
+    until("the ring is full", || topic.metrics().sent == 4);
     let [mut one, two] = members;
     drop(two);
     thread::yield_now();
     assert_eq!((one.recv(), topic.metrics().producers), (Ok(0), 1));
-    assert!(!sending.is_finished(), "the other member holds it");
+    assert!(!sending.is_finished(), "the remaining member blocks the sender");
     drop(one);
-    let mut producer = joined("the sender is free", sending);
+    let mut producer = joined("the sender is unblocked", sending);
     let metrics = topic.metrics();
     assert_eq!((metrics.sent, metrics.groups), (10, vec![]));
-    // A group of that name is a new one.
+    // Joining under the old name creates a new group.
     let mut new = topic.group("g").join();
-    producer.send(10).expect("room");
+    producer.send(10).expect("capacity");
     assert_eq!(drain(&mut new), [10]);
     assert_eq!(group(&topic, "g"), (1, 0, 0));
 }
 
 #[test]
-fn groups_that_come_and_go_under_load_see_a_run_without_a_hole() {
+fn groups_joining_under_load_see_contiguous_values() {
     let topic = topic::<u64>(8);
     let mut whole = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
@@ -291,13 +291,13 @@ fn groups_that_come_and_go_under_load_see_a_run_without_a_hole() {
     joined("all is sent", sending);
     drop(joined("all is read", reading));
     topic.close();
-    visitors.into_iter().for_each(|visitor| joined("a visitor leaves", visitor));
+    visitors.into_iter().for_each(|visitor| joined("a short-lived consumer ends", visitor));
     assert_eq!(topic.metrics().groups, []);
 }
 
 // ── Lossy groups ──
 
-/// Reads what is there, counting.
+/// Reads the available values into `received`, and adds the number of missed values to `missed`.
 fn take_in(reader: &mut Consumer<u32>, received: &mut Vec<u32>, missed: &mut u64) {
     for value in reader.try_iter() {
         value.map_or_else(|lagged| *missed += lagged.missed, |value| received.push(value));
@@ -305,7 +305,7 @@ fn take_in(reader: &mut Consumer<u32>, received: &mut Vec<u32>, missed: &mut u64
 }
 
 #[test]
-fn a_lossy_group_holds_nobody_back_and_what_it_received_and_missed_is_all_that_was_sent() {
+fn lossy_group_never_blocks_and_accounts_for_every_value() {
     for capacity in [2, 16, 64] {
         let topic = topic::<u32>(capacity);
         let mut screen = topic.consumer_builder().lossy().join();
@@ -321,14 +321,14 @@ fn a_lossy_group_holds_nobody_back_and_what_it_received_and_missed_is_all_that_w
             assert_eq!((screen.missed(), received.last(), screen.lag()), (missed, Some(&(sent - 1)), 0));
         }
         assert!(missed > 0 && received.is_sorted());
-        // No more goes than had to, and a sixteenth of the ring.
+        // At most a sixteenth of the ring is dropped beyond what was necessary.
         let most = received.windows(2).map(|pair| pair[1] - pair[0] - 1).max().expect("two values");
         assert!(most as usize <= 200 - capacity + capacity / 16 + 1, "{most} at once");
     }
 }
 
 #[test]
-fn a_group_stays_lossy_or_not_as_its_first_member_made_it_and_says_so() {
+fn first_member_decides_whether_group_is_lossy() {
     let topic = topic::<u32>(8);
     let firm = [topic.group("firm").join(), topic.group("firm").lossy().join()];
     let lossy = [topic.group("lossy").lossy().join(), topic.group("lossy").join()];
@@ -342,7 +342,7 @@ fn a_group_stays_lossy_or_not_as_its_first_member_made_it_and_says_so() {
 }
 
 #[test]
-fn a_lossy_group_that_was_told_of_its_gap_and_does_not_read_on_holds_nobody_back() {
+fn lossy_group_idle_after_lag_error_blocks_no_sender() {
     type Hear = fn(&mut Consumer<u32>) -> RecvError;
     let ways: [Hear; 3] = [
         |screen| screen.recv().expect_err("a gap"),
@@ -365,7 +365,7 @@ fn a_lossy_group_that_was_told_of_its_gap_and_does_not_read_on_holds_nobody_back
 }
 
 #[test]
-fn a_lossy_group_beside_a_blocking_one_misses_values_only_where_that_one_has_read_them() {
+fn lossy_group_misses_only_values_read_by_blocking_group() {
     let topic = topic::<u32>(8);
     let mut worker = topic.group("worker").join();
     let mut screen = topic.group("screen").lossy().join();
@@ -374,28 +374,28 @@ fn a_lossy_group_beside_a_blocking_one_misses_values_only_where_that_one_has_rea
     while producer.try_send(sent).is_ok() {
         sent += 1;
     }
-    assert_eq!(sent, 8, "the worker holds it");
+    assert_eq!(sent, 8, "the blocking group limits the sender");
     assert_eq!(drain(&mut worker), Vec::from_iter(0..8));
-    (8..13).for_each(|value| producer.try_send(value).expect("the screen holds nobody"));
+    (8..13).for_each(|value| producer.try_send(value).expect("the lossy group does not block"));
     assert_eq!(drain(&mut worker), Vec::from_iter(8..13));
     let (mut received, mut missed) = (Vec::new(), 0);
     take_in(&mut screen, &mut received, &mut missed);
     assert_eq!(missed + received.len() as u64, 13);
     assert_eq!(received, Vec::from_iter(13 - received.len() as u32..13));
     assert_eq!((group(&topic, "worker").2, group(&topic, "screen").2, worker.missed()), (0, missed, 0));
-    // A group that is there stays as its first member made it.
+    // An existing group keeps the mode that its first member chose.
     let mut second = topic.group("worker").lossy().join();
     sent = 0;
     while producer.try_send(sent).is_ok() {
         sent += 1;
     }
-    assert_eq!(sent, 8, "the worker holds it still");
+    assert_eq!(sent, 8, "the blocking group still limits the sender");
     assert_eq!(worker.recv().and(second.recv()), Ok(1));
     assert_eq!(worker.missed(), 0);
 }
 
 #[test]
-fn each_missed_value_is_told_to_one_member_once() {
+fn each_missed_value_is_reported_to_one_member_once() {
     let topic = new_topic().capacity(16).on_full(OnFull::DropOldest).create().expect("a topic");
     let mut members = [(); 3].map(|()| topic.group("g").join());
     let mut producer = topic.producer().expect("a producer");
@@ -403,7 +403,7 @@ fn each_missed_value_is_told_to_one_member_once() {
     let mut sent = 0;
     for round in 0..50 {
         for _ in 0..10 + round {
-            producer.try_send(sent).expect("never refused");
+            producer.try_send(sent).expect("never rejected");
             sent += 1;
         }
         for _ in 0..round % 7 {
@@ -418,7 +418,7 @@ fn each_missed_value_is_told_to_one_member_once() {
     received.sort_unstable();
     received.dedup();
     assert_eq!(received.len() as u64 + missed, u64::from(sent));
-    // Somebody who joins now hears of none of it.
+    // A member that joins now gets no report of the earlier losses.
     assert_eq!(drain(&mut topic.group("g").join()), [0; 0]);
 }
 
@@ -426,55 +426,59 @@ fn take_in_one(reader: &mut Consumer<u32>, received: &mut Vec<u32>, missed: &mut
     match reader.try_recv() {
         Ok(value) => received.extend(value),
         Err(RecvError::Lagged(lagged)) => *missed += lagged.missed,
-        Err(RecvError::Closed) => panic!("it is open"),
+        Err(RecvError::Closed) => panic!("the topic is still open"),
     }
 }
 
 #[test]
-fn at_the_end_what_a_member_has_taken_ahead_goes_to_whoever_asks() {
+fn after_close_any_member_can_take_prefetched_values() {
     let topic = topic::<u32>(16);
     let mut ahead = topic.group("g").prefetch(4).join();
     let mut others = [topic.group("g").join(), topic.group("g").join()];
-    topic.producer().expect("a producer").send_batch(&mut Vec::from_iter(0..12)).expect("room");
+    topic.producer().expect("a producer").send_batch(&mut Vec::from_iter(0..12)).expect("capacity");
     assert_eq!(ahead.recv(), Ok(0));
-    assert_eq!(drain(&mut others[0]), Vec::from_iter(4..12), "as long as it is open, they wait for their member");
+    assert_eq!(drain(&mut others[0]), Vec::from_iter(4..12), "prefetched values stay claimed while open");
     topic.close();
-    // In turn on one thread: nobody waits for the others.
+    // The members take turns on one thread, so none of them may block on another.
     assert_eq!((others[0].recv(), ahead.recv(), others[1].recv()), (Ok(1), Ok(2), Ok(3)));
     assert_eq!([ahead.recv(), others[0].recv(), others[1].recv()], [Err(RecvError::Closed); 3]);
 }
 
 #[test]
-fn the_end_is_told_once_no_other_member_is_busy_with_a_value() {
+fn closed_is_reported_only_when_no_member_is_busy() {
     let topic = topic::<u32>(16);
     let mut busy = topic.group("g").prefetch(2).join();
     let mut other = topic.group("g").join();
-    topic.producer().expect("a producer").send_slice(&[0, 1, 2, 3]).expect("room");
+    topic.producer().expect("a producer").send_slice(&[0, 1, 2, 3]).expect("capacity");
     let (entered, enters) = mpsc::channel();
     let (go_on, goes_on) = mpsc::channel::<()>();
     let visiting = thread::spawn(move || {
         let first = busy.recv_with(|value| {
-            entered.send(()).expect("it is heard");
-            goes_on.recv().expect("it is told");
+            entered.send(()).expect("the test is receiving");
+            goes_on.recv().expect("the test signals");
             *value
         });
         (first, busy)
     });
-    enters.recv_timeout(PATIENCE).expect("the visitor is there");
+    enters.recv_timeout(PATIENCE).expect("the callback is running");
     topic.close();
     assert_eq!((other.recv(), other.recv()), (Ok(2), Ok(3)));
-    assert_eq!((other.try_recv(), other.recv_timeout(Duration::ZERO)), (Ok(None), Ok(None)), "the first may leave 1");
+    assert_eq!(
+        (other.try_recv(), other.recv_timeout(Duration::ZERO)),
+        (Ok(None), Ok(None)),
+        "the busy member may return 1"
+    );
     let waiting = spawn_asleep(move || [other.recv(), other.recv()]);
     go_on.send(()).expect("it waits");
-    let (first, mut busy) = joined("the visitor ends", visiting);
+    let (first, mut busy) = joined("the callback ends", visiting);
     assert_eq!(first, Ok(0));
-    // It rests on 1 now, which goes to the one who has asked.
-    assert_eq!(joined("the other hears of it", waiting), [Ok(1), Err(RecvError::Closed)]);
+    // The first member is now idle with value 1 prefetched, so the waiting member takes that value.
+    assert_eq!(joined("the other member is woken", waiting), [Ok(1), Err(RecvError::Closed)]);
     assert_eq!(busy.recv(), Err(RecvError::Closed));
 }
 
 #[test]
-fn what_a_lossy_group_missed_is_exact_under_load() {
+fn missed_count_of_lossy_group_is_exact_under_load() {
     for on_full in [OnFull::Block, OnFull::DropOldest] {
         let topic = new_topic().capacity(16).on_full(on_full).create().expect("a topic");
         let screens: Vec<_> = (0..2)
@@ -501,7 +505,7 @@ fn what_a_lossy_group_missed_is_exact_under_load() {
         }
         let (mut shared, mut missed) = (Vec::new(), 0);
         for screen in screens {
-            let (values, missed_here) = joined("a screen ends", screen);
+            let (values, missed_here) = joined("a lossy member ends", screen);
             shared.extend(values);
             missed += missed_here;
         }
@@ -514,21 +518,21 @@ fn what_a_lossy_group_missed_is_exact_under_load() {
 // ── Metrics ──
 
 #[test]
-fn the_metrics_are_exact() {
+fn metrics_are_exact() {
     let topic = topic::<u32>(32);
     let empty = topic.metrics();
     assert_eq!((empty.sent, empty.depth, empty.blocked, empty.producers), (0, 0, Duration::ZERO, 0));
     assert_eq!(empty.groups, []);
-    let mut producers = [topic.producer().expect("one"), topic.producer().expect("two")];
+    let mut producers = [topic.producer().expect("a producer"), topic.producer().expect("two")];
     let mut alone = topic.consumer();
     let mut members = [topic.group("g").prefetch(4).join(), topic.group("g").join()];
-    producers[0].send_batch(&mut Vec::from_iter(0..20)).expect("room");
-    producers[1].send(20).expect("room");
-    alone.recv_batch(&mut Vec::new(), 5, FOR_EVER).expect("there");
-    members[0].recv().expect("there");
-    members[1].recv().expect("there");
+    producers[0].send_batch(&mut Vec::from_iter(0..20)).expect("capacity");
+    producers[1].send(20).expect("capacity");
+    alone.recv_batch(&mut Vec::new(), 5, FOR_EVER).expect("a value");
+    members[0].recv().expect("a value");
+    members[1].recv().expect("a value");
     let metrics = topic.metrics();
-    // The first member holds 1 to 3, which it has taken on and not read.
+    // The first member has prefetched values 1 to 3 and not read them.
     assert_eq!((metrics.sent, metrics.depth, metrics.blocked, metrics.producers), (21, 20, Duration::ZERO, 2));
     let mut groups: Vec<_> = metrics.groups.into_iter().map(|it| (it.name, it.members, it.lag, it.dropped)).collect();
     groups.sort_unstable();
@@ -547,20 +551,20 @@ fn the_metrics_are_exact() {
 }
 
 #[test]
-fn a_value_kept_until_consumed_waits_for_a_member_that_holds_it() {
+fn until_consumed_keeps_values_prefetched_by_a_member() {
     let scales = Scales::default();
     let topic = new_topic().capacity(8).keep(Keep::UntilConsumed).create().expect("a topic");
     let mut holding = topic.group("g").prefetch(4).join();
     let mut quick = topic.group("g").join();
     let mut producer = topic.producer().expect("a producer");
-    (0..8).for_each(|number| producer.send(scales.load(number)).expect("room"));
-    let number = holding.recv_with(|load| load.number).expect("there");
+    (0..8).for_each(|number| producer.send(scales.load(number)).expect("capacity"));
+    let number = holding.recv_with(|load| load.number).expect("a value");
     assert_eq!((number, scales.alive()), (0, 7));
     assert_eq!(quick.poll(Duration::ZERO, |_| ()), Ok(2));
     while quick.poll(Duration::ZERO, |_| ()).expect("open") > 0 {}
     assert_eq!(scales.alive(), 7, "the oldest is held");
     drop(holding);
-    assert_eq!(scales.alive(), 7, "it was given back, not read");
+    assert_eq!(scales.alive(), 7, "the values were returned unread");
     while quick.poll(Duration::ZERO, |_| ()).expect("open") > 0 {}
     assert_eq!(scales.alive(), 0);
 }

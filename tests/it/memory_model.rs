@@ -1,10 +1,10 @@
-//! Random operations on a memory topic or queue against a plain model: what was sent, a position a group, and what each
-//! member has taken on.
+//! Random operations on a memory topic or queue, checked against a simple model. The model tracks the values sent, the
+//! position of each group, and the values that each member has claimed.
 //!
-//! What fails here in the field: two features that are right by themselves and wrong one after the other. One thread,
-//! so every answer is known: what is full, what comes back, who reads which value, how many were missed, and how many
-//! values are alive. A seed that fails is printed, with the shortest way there; `HEADWATER_MODEL_SEED=n` runs that one
-//! alone.
+//! These tests find features that work separately and fail in combination. They use one thread, so every result is
+//! predictable: when the ring is full, which values are rejected, which reader gets which value, how many were missed,
+//! and how many values are alive. A failure prints its seed and the shrunk sequence of steps. Set
+//! `HEADWATER_MODEL_SEED=n` to run only that seed.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -22,26 +22,26 @@ const CASES: u32 = 40;
 const STEPS: usize = 120;
 
 #[test]
-fn a_topic_that_blocks_does_what_the_model_says() {
+fn blocking_topic_matches_model() {
     check(0..6, Kind::Topic, &[OnFull::Block]);
 }
 
 #[test]
-fn a_topic_that_rejects_does_what_the_model_says() {
+fn rejecting_topic_matches_model() {
     check(100..106, Kind::Topic, &[OnFull::Reject]);
 }
 
 #[test]
-fn a_topic_that_drops_its_oldest_does_what_the_model_says() {
+fn drop_oldest_topic_matches_model() {
     check(200..206, Kind::Topic, &[OnFull::DropOldest]);
 }
 
 #[test]
-fn a_queue_does_what_the_model_says() {
+fn queue_matches_model() {
     check(300..309, Kind::Queue, &[OnFull::Block, OnFull::Reject, OnFull::DropOldest]);
 }
 
-#[allow(clippy::print_stdout, reason = "the seed of a run that fails is to be seen")]
+#[allow(clippy::print_stdout, reason = "prints the seed, so that a failure can be reproduced")]
 fn check(usual: Range<u64>, kind: Kind, policies: &'static [OnFull]) {
     let seeds = match std::env::var("HEADWATER_MODEL_SEED") {
         Ok(seed) => vec![seed.parse().expect("HEADWATER_MODEL_SEED is a number")],
@@ -68,18 +68,18 @@ enum Kind {
     Queue,
 }
 
-/// How a topic or queue is made.
+/// Configuration of the topic or queue under test.
 #[derive(Clone, Copy, Debug)]
 struct Setting {
     kind: Kind,
     capacity: u64,
     on_full: OnFull,
     keep: Keep,
-    /// `None`: for a single producer.
+    /// Slot layout, or `None` for a single-producer ring.
     layout: Option<Layout>,
 }
 
-/// Producers and readers are meant modulo how many there are.
+/// One operation of a run. Producer and reader indices are taken modulo the current count.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Send {
@@ -91,7 +91,7 @@ enum Step {
         count: usize,
         waits: bool,
     },
-    /// Fails to make a value, or leaves a permit unused.
+    /// Reserves a slot without sending: the closure that builds the value panics, or a permit is dropped unused.
     Withdraw {
         producer: usize,
         panics: bool,
@@ -112,7 +112,7 @@ enum Step {
         reader: usize,
         way: ManyWay,
     },
-    /// A visitor that sends while a value is lent to it.
+    /// Sends from inside a `recv_with` callback, while a value is borrowed.
     SendFromVisitor {
         reader: usize,
         producer: usize,
@@ -156,7 +156,7 @@ enum ManyWay {
     Batch {
         max: usize,
     },
-    /// A visitor that fails at its value of this number.
+    /// Polls with a callback that panics on its `at`-th value.
     Fail {
         at: usize,
     },
@@ -200,5 +200,5 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// No time at all.
+/// Zero timeout, so that a call never blocks.
 const AT_ONCE: Duration = Duration::ZERO;

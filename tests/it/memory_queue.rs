@@ -1,5 +1,5 @@
-//! Memory queues. What fails here in the field: a value is taken twice, or by nobody, or is gone because nobody was
-//! there when it came.
+//! Memory queues. These tests guard against a value that is taken twice, is never taken, or is lost because the queue
+//! had no consumer when it was sent.
 
 use std::thread;
 use std::time::Duration;
@@ -11,10 +11,10 @@ use crate::memory_support::{MOMENT, Scales, new_queue, poll_once, queue, take_al
 use crate::support::{FOR_EVER, joined};
 
 #[test]
-fn a_queue_keeps_values_without_consumers_and_is_full_without_them() {
+fn queue_without_consumers_keeps_values_and_fills_up() {
     let queue = queue::<u32>(4);
     let mut producer = queue.producer().expect("a producer");
-    (0..4).for_each(|value| producer.try_send(value).expect("room"));
+    (0..4).for_each(|value| producer.try_send(value).expect("capacity"));
     assert!(producer.try_send(4).expect_err("full").is_full());
     let metrics = queue.metrics();
     assert_eq!((metrics.sent, metrics.depth, metrics.producers), (4, 4, 1));
@@ -24,25 +24,28 @@ fn a_queue_keeps_values_without_consumers_and_is_full_without_them() {
     let mut taker = queue.consumer();
     assert_eq!((taker.lag(), taker.take()), (4, Ok(0)));
     drop(taker);
-    // The group stays where it was.
+    // The queue keeps its position when it has no consumers.
     assert_eq!(take_all(&mut queue.consumer()), [1, 2, 3]);
-    producer.try_send(4).expect("room");
+    producer.try_send(4).expect("capacity");
     assert_eq!(queue.metrics().groups[0].lag, 1);
 }
 
 #[test]
-fn a_queue_moves_values_that_can_be_neither_cloned_nor_shared() {
-    struct OneOfItsKind(std::cell::Cell<u32>, #[expect(dead_code, reason = "it makes the type what it is")] Box<u32>);
+fn queue_accepts_values_that_are_neither_clone_nor_sync() {
+    struct OneOfItsKind(
+        std::cell::Cell<u32>,
+        #[expect(dead_code, reason = "only makes the value own an allocation")] Box<u32>,
+    );
     let queue = queue::<OneOfItsKind>(4);
     let one = OneOfItsKind(std::cell::Cell::new(1), Box::new(1));
-    queue.producer().expect("a producer").send(one).expect("room");
+    queue.producer().expect("a producer").send(one).expect("capacity");
     let mut taker = queue.consumer();
     let taking = thread::spawn(move || taker.take().map(|value| value.0.get()));
     assert_eq!(joined("it is taken", taking), Ok(1));
 }
 
 #[test]
-fn values_of_a_queue_are_taken_once_in_order_whichever_way() {
+fn every_take_method_delivers_values_once_in_order() {
     let queue = queue::<u32>(64);
     let (mut one, mut two) = (queue.consumer(), queue.clone().consumer());
     let mut producer = queue.producer().expect("a producer");
@@ -52,28 +55,28 @@ fn values_of_a_queue_are_taken_once_in_order_whichever_way() {
     );
     assert_eq!(one.take_batch(&mut Vec::new(), 9, MOMENT), Ok(0));
     producer.send_batch(&mut Vec::from_iter(0..20)).expect("sent");
-    let mut taken = vec![one.take().expect("there")];
-    taken.push(two.try_take().expect("there").expect("there"));
-    taken.push(one.take_timeout(FOR_EVER).expect("there").expect("there"));
+    let mut taken = vec![one.take().expect("a value")];
+    taken.push(two.try_take().expect("a value").expect("a value"));
+    taken.push(one.take_timeout(FOR_EVER).expect("a value").expect("a value"));
     assert_eq!(two.take_batch(&mut taken, 0, FOR_EVER), Ok(0));
     assert_eq!(two.take_batch(&mut taken, 3, FOR_EVER), Ok(3));
-    taken.push(poll_once(one.take_async()).expect("there").expect("there"));
+    taken.push(poll_once(one.take_async()).expect("a value").expect("a value"));
     taken.extend(two.iter().take(2));
     assert_eq!(taken, Vec::from_iter(0..9));
-    // A batch is the member's share, at most.
-    let count = one.take_batch(&mut taken, usize::MAX, FOR_EVER).expect("there");
+    // A batch is at most the consumer's fair share.
+    let count = one.take_batch(&mut taken, usize::MAX, FOR_EVER).expect("a value");
     assert!((1..=11).contains(&count), "{count}");
     taken.extend(take_all(&mut two));
     assert_eq!(taken, Vec::from_iter(0..20));
 }
 
 #[test]
-fn a_queue_that_drops_its_oldest_counts_them_and_an_iterator_passes_over_the_gap() {
+fn drop_oldest_queue_counts_drops_and_iterator_skips_gap() {
     let scales = Scales::default();
     let queue = new_queue().capacity(4).on_full(OnFull::DropOldest).create().expect("a queue");
     let mut producer = queue.producer().expect("a producer");
     for number in 0..7 {
-        producer.send(scales.load(number)).expect("never refused");
+        producer.send(scales.load(number)).expect("never rejected");
         assert_eq!(scales.alive(), (number as i64 + 1).min(4), "the oldest is dropped at once");
     }
     assert_eq!(queue.metrics().groups[0].dropped, 3);
@@ -81,7 +84,7 @@ fn a_queue_that_drops_its_oldest_counts_them_and_an_iterator_passes_over_the_gap
     let Err(lagged) = taker.take() else { panic!("three were dropped") };
     assert_eq!(lagged, RecvError::Lagged(Lagged { missed: 3 }));
     assert_eq!(taker.take().map(|load| load.number), Ok(3));
-    (7..10).for_each(|number| producer.send(scales.load(number)).expect("never refused"));
+    (7..10).for_each(|number| producer.send(scales.load(number)).expect("never rejected"));
     queue.close();
     let left: Vec<_> = taker.iter().map(|load| load.number).collect();
     assert_eq!(left.last(), Some(&9));
@@ -90,22 +93,22 @@ fn a_queue_that_drops_its_oldest_counts_them_and_an_iterator_passes_over_the_gap
 }
 
 #[test]
-fn an_iterator_over_what_is_there_ends_where_nothing_is_and_goes_on_later() {
+fn try_iter_ends_when_empty_and_resumes_later() {
     let queue = new_queue::<u32>().capacity(4).on_full(OnFull::DropOldest).create().expect("a queue");
     let mut producer = queue.producer().expect("a producer");
     let mut taker = queue.consumer();
     assert_eq!(taker.try_iter().next(), None);
-    (0..6).for_each(|value| producer.send(value).expect("never refused"));
-    assert_eq!(taker.try_iter().collect::<Vec<_>>(), [2, 3, 4, 5], "the gap is passed over");
-    producer.send(6).expect("room");
+    (0..6).for_each(|value| producer.send(value).expect("never rejected"));
+    assert_eq!(taker.try_iter().collect::<Vec<_>>(), [2, 3, 4, 5], "the gap is skipped");
+    producer.send(6).expect("capacity");
     queue.close();
     assert_eq!((taker.try_iter().collect::<Vec<_>>(), taker.try_iter().next()), (vec![6], None));
 }
 
 #[test]
-fn an_iterator_over_a_queue_ends_when_it_is_closed_and_empty_and_stays_ended() {
+fn queue_iterator_ends_permanently_when_closed_and_empty() {
     let queue = queue::<u32>(4);
-    queue.producer().expect("a producer").send_slice(&[1, 2]).expect("room");
+    queue.producer().expect("a producer").send_slice(&[1, 2]).expect("capacity");
     queue.close();
     assert!(queue.is_closed());
     let mut taker = queue.consumer();
@@ -117,10 +120,10 @@ fn an_iterator_over_a_queue_ends_when_it_is_closed_and_empty_and_stays_ended() {
 }
 
 #[test]
-fn a_batch_is_no_larger_than_asked_for_also_out_of_what_was_taken_ahead() {
+fn take_batch_respects_max_with_prefetched_values() {
     let queue = queue::<u32>(64);
     let (mut taker, mut other) = (queue.consumer_with_prefetch(8), queue.consumer());
-    queue.producer().expect("a producer").send_batch(&mut Vec::from_iter(0..20)).expect("room");
+    queue.producer().expect("a producer").send_batch(&mut Vec::from_iter(0..20)).expect("capacity");
     assert_eq!(taker.take(), Ok(0));
     let mut batch = Vec::new();
     for (max, count) in [(2, 2), (usize::MAX, 5), (3, 3), (usize::MAX, 4)] {
@@ -131,7 +134,7 @@ fn a_batch_is_no_larger_than_asked_for_also_out_of_what_was_taken_ahead() {
 }
 
 #[test]
-fn who_has_a_queue_to_itself_takes_long_runs_and_gives_back_what_it_has_not_handed_out_when_another_comes() {
+fn only_consumer_prefetches_and_returns_values_when_another_joins() {
     for (layout, prefetch) in [(None, 1), (Some(Layout::Dense), 1), (Some(Layout::Stamped), 9)] {
         let builder = new_queue().capacity(64);
         let builder = match layout {
@@ -141,9 +144,9 @@ fn who_has_a_queue_to_itself_takes_long_runs_and_gives_back_what_it_has_not_hand
         let queue = builder.create().expect("a queue");
         let mut alone = queue.consumer_with_prefetch(prefetch);
         let mut producer = queue.producer().expect("a producer");
-        producer.send_batch(&mut Vec::from_iter(0..40)).expect("room");
+        producer.send_batch(&mut Vec::from_iter(0..40)).expect("capacity");
         assert_eq!((alone.take(), alone.try_take()), (Ok(0), Ok(Some(1))));
-        // It is in the queue still, for all who look.
+        // Prefetched values still count towards lag and depth.
         assert_eq!((alone.lag(), queue.metrics().groups[0].lag, queue.metrics().depth), (38, 38, 38));
         let mut other = queue.consumer();
         assert_eq!((other.take(), alone.take(), other.take()), (Ok(2), Ok(3), Ok(if prefetch == 1 { 4 } else { 12 })));
@@ -151,10 +154,10 @@ fn who_has_a_queue_to_itself_takes_long_runs_and_gives_back_what_it_has_not_hand
         let taken = take_all(&mut other);
         assert_eq!(taken.len(), 35, "{taken:?}");
         assert_eq!((other.lag(), queue.metrics().depth), (0, 0));
-        // And again, for the one that stayed.
-        producer.send_batch(&mut Vec::from_iter(40..100)).expect("room");
+        // The remaining consumer prefetches in turn, and also returns its values.
+        producer.send_batch(&mut Vec::from_iter(40..100)).expect("capacity");
         assert_eq!(other.take(), Ok(40));
-        assert_eq!(queue.consumer().take(), Ok(41), "a guest's");
+        assert_eq!(queue.consumer().take(), Ok(41), "a new consumer gets the next value");
         assert_eq!(take_all(&mut other), Vec::from_iter(42..100));
     }
 }

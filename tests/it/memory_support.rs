@@ -1,5 +1,5 @@
-//! What the tests of memory topics share: topics of a broker that is gone, values whose drops are counted, futures
-//! polled by hand, and a look at whether a thread sleeps.
+//! Helpers for the tests of memory topics: topics that outlive their broker, values that count their drops, manual
+//! polling of futures, and a check that a thread is asleep.
 
 use std::future::Future;
 use std::path::Path;
@@ -19,12 +19,12 @@ pub(crate) fn broker() -> Broker {
     Broker::in_memory().expect("a broker")
 }
 
-/// A topic to be set up, of a broker of its own.
+/// Returns a builder for a topic on a new broker.
 pub(crate) fn new_topic<T: Send + Sync + 'static>() -> Builder<Topic<T>> {
     broker().memory_topic("t")
 }
 
-/// A queue to be set up, of a broker of its own.
+/// Returns a builder for a queue on a new broker.
 pub(crate) fn new_queue<T: Send + 'static>() -> Builder<Queue<T>> {
     broker().memory_queue("q")
 }
@@ -37,24 +37,24 @@ pub(crate) fn queue<T: Send + 'static>(capacity: usize) -> Queue<T> {
     new_queue().capacity(capacity).create().expect("a queue")
 }
 
-/// What is there for a consumer now.
+/// Returns the values that the consumer can receive without waiting.
 #[track_caller]
 pub(crate) fn drain<T: Clone + Sync>(consumer: &mut Consumer<T>) -> Vec<T> {
     consumer.try_iter().map(|value| value.expect("nothing was missed")).collect()
 }
 
-/// What is there to be taken now.
+/// Returns the values that the queue consumer can take without waiting.
 #[track_caller]
 pub(crate) fn take_all<T>(consumer: &mut QueueConsumer<T>) -> Vec<T> {
     std::iter::from_fn(|| match consumer.try_take() {
         Ok(value) => value,
         Err(RecvError::Closed) => None,
-        Err(lagged) => panic!("nothing was missed: {lagged}"),
+        Err(lagged) => panic!("unexpected lag: {lagged}"),
     })
     .collect()
 }
 
-/// What is read until the end, and how many values were missed on the way.
+/// Reads until the topic is closed. Returns the values, and the number of values missed.
 pub(crate) fn read_to_end<T: Clone + Sync>(consumer: &mut Consumer<T>) -> (Vec<T>, u64) {
     let (mut values, mut missed) = (Vec::new(), 0);
     for value in consumer.iter() {
@@ -74,7 +74,7 @@ pub(crate) fn poll_once<F: Future>(future: F) -> Option<F::Output> {
     }
 }
 
-/// Counts the loads that are alive, and can make their drop or their clone panic.
+/// Factory of `TrackedValue`s. It counts the live ones, and can make their `drop` or `clone` panic.
 #[derive(Clone, Default)]
 pub(crate) struct Scales(Arc<Weighed>);
 
@@ -84,7 +84,7 @@ struct Weighed {
     clones_panic: AtomicBool,
 }
 
-/// A value that is counted for as long as it lives.
+/// A value that its `DropTracker` counts while it is alive.
 pub(crate) struct Load {
     pub(crate) number: u64,
     is_explosive: bool,
@@ -97,26 +97,26 @@ impl Scales {
         Load { number, is_explosive: false, scales: self.clone() }
     }
 
-    /// A load whose drop panics.
+    /// Returns a value whose `drop` panics.
     pub(crate) fn explosive(&self, number: u64) -> Load {
         let mut load = self.load(number);
         load.is_explosive = true;
         load
     }
 
-    /// Loads that were made and not dropped; below zero if one was dropped twice.
+    /// Returns the number of values that were created and not dropped. A double drop can make it negative.
     pub(crate) fn alive(&self) -> i64 {
         self.0.alive.load(Ordering::SeqCst)
     }
 
-    /// The next clone of a load panics.
+    /// Makes the next `clone` of a value panic.
     pub(crate) fn break_a_clone(&self) {
         self.0.clones_panic.store(true, Ordering::SeqCst);
     }
 }
 
 impl Clone for Load {
-    /// The clone of an explosive load is harmless.
+    /// Returns a clone that does not panic on drop, even if the original does.
     fn clone(&self) -> Self {
         assert!(!self.scales.0.clones_panic.swap(false, Ordering::SeqCst), "a clone that panics");
         self.scales.load(self.number)
@@ -130,31 +130,32 @@ impl Drop for Load {
     }
 }
 
-/// Whether something panics, and with these words.
+/// Asserts that `act` panics with a message that contains `words`.
 #[track_caller]
 pub(crate) fn expect_panic<R>(words: &str, act: impl FnOnce() -> R) {
     let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| drop(act())));
     let panic = outcome.expect_err("it panics");
     let text = panic.downcast_ref::<&str>().map(ToString::to_string);
-    let text = text.or_else(|| panic.downcast_ref::<String>().cloned()).expect("a panic with words");
+    let text = text.or_else(|| panic.downcast_ref::<String>().cloned()).expect("a string payload");
     assert!(text.contains(words), "it panicked with {text:?}");
 }
 
-/// Runs `act` in a thread, and comes back when that thread sleeps; where the system does not tell, after a moment.
+/// Runs `act` on a new thread and returns when that thread is asleep. Without `/proc`, waits for `SHORT_TIMEOUT`
+/// instead.
 #[track_caller]
 pub(crate) fn spawn_asleep<R: Send + 'static>(act: impl FnOnce() -> R + Send + 'static) -> JoinHandle<R> {
     let (tell, told) = mpsc::channel();
     let thread = thread::spawn(move || {
-        tell.send(std::fs::read_link("/proc/thread-self").ok()).expect("it is heard");
+        tell.send(std::fs::read_link("/proc/thread-self").ok()).expect("the test is receiving");
         act()
     });
-    let own = told.recv_timeout(PATIENCE).expect("it is there");
+    let own = told.recv_timeout(PATIENCE).expect("the thread starts");
     match own {
         Some(own) => {
             let stat = Path::new("/proc").join(own).join("stat");
             until("the thread sleeps", || {
                 let stat = std::fs::read_to_string(&stat).unwrap_or_default();
-                // The state comes behind the name, which stands in parentheses and may have some of its own.
+                // The state follows the thread name, which is in parentheses and may contain parentheses itself.
                 stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('S'))
             });
         }
@@ -163,5 +164,5 @@ pub(crate) fn spawn_asleep<R: Send + 'static>(act: impl FnOnce() -> R + Send + '
     thread
 }
 
-/// A moment that passes whatever happens: for waits that end by their timeout.
+/// Timeout for waits that are expected to time out.
 pub(crate) const MOMENT: Duration = Duration::from_millis(5);

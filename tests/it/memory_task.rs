@@ -1,5 +1,5 @@
-//! Memory topics in tasks. What fails here in the field: a value goes with a future that lost a race, a task is not
-//! woken because another was that is no more, and a task's waiter stays behind.
+//! The async API of memory topics. These tests guard against losing a value with a cancelled future, losing a wake-up
+//! to a cancelled task, and leaking wakers.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::memory_support::{Scales, drain, new_topic, poll_once, queue, topic};
 use crate::support::{Woken, block_on, joined, until};
 
 #[test]
-fn a_task_that_waits_for_a_value_is_woken_by_it() {
+fn send_wakes_waiting_task() {
     let topic = topic::<u32>(4);
     let mut producer = topic.producer().expect("a producer");
     for name in [None, Some("g")] {
@@ -25,7 +25,7 @@ fn a_task_that_waits_for_a_value_is_woken_by_it() {
         let mut receiving = pin!(reader.recv_async());
         assert_eq!(receiving.as_mut().poll(&mut cx), Poll::Pending);
         assert_eq!(woken.times(), 0);
-        producer.send(7).expect("room");
+        producer.send(7).expect("capacity");
         assert_eq!((woken.times(), receiving.as_mut().poll(&mut cx)), (1, Poll::Ready(Ok(7))));
     }
     let mut reader = topic.consumer();
@@ -35,7 +35,7 @@ fn a_task_that_waits_for_a_value_is_woken_by_it() {
         let woken = Arc::new(Woken::default());
         let waker = Waker::from(Arc::clone(&woken));
         assert_eq!(visiting.as_mut().poll(&mut Context::from_waker(&waker)), Poll::Pending);
-        producer.send(8).expect("room");
+        producer.send(8).expect("capacity");
         assert_eq!(woken.times(), 1);
         assert_eq!(visiting.as_mut().poll(&mut Context::from_waker(&waker)), Poll::Ready(Ok(1)));
     }
@@ -45,7 +45,7 @@ fn a_task_that_waits_for_a_value_is_woken_by_it() {
 }
 
 #[test]
-fn a_task_that_polls_by_hand_is_woken_by_its_last_waker() {
+fn poll_recv_wakes_only_the_latest_waker() {
     let topic = topic::<u32>(4);
     let mut reader = topic.consumer();
     let [old, new] = [(); 2].map(|()| Arc::new(Woken::default()));
@@ -53,7 +53,7 @@ fn a_task_that_polls_by_hand_is_woken_by_its_last_waker() {
     assert_eq!(reader.poll_recv(&mut Context::from_waker(&old_waker)), Poll::Pending);
     assert_eq!(reader.poll_recv(&mut Context::from_waker(&new_waker)), Poll::Pending);
     let mut producer = topic.producer().expect("a producer");
-    producer.send_slice(&[1, 2]).expect("room");
+    producer.send_slice(&[1, 2]).expect("capacity");
     assert_eq!((old.times(), new.times()), (0, 1));
     for value in [1, 2] {
         assert_eq!(reader.poll_recv(&mut Context::from_waker(Waker::noop())), Poll::Ready(Ok(value)));
@@ -73,17 +73,17 @@ fn a_task_that_polls_by_hand_is_woken_by_its_last_waker() {
     let queue = queue::<u32>(4);
     let mut taker = queue.consumer();
     assert_eq!(taker.poll_take(&mut Context::from_waker(&old_waker)), Poll::Pending);
-    queue.producer().expect("a producer").send(3).expect("room");
+    queue.producer().expect("a producer").send(3).expect("capacity");
     assert_eq!(old.times(), 1);
     assert_eq!(taker.poll_take(&mut Context::from_waker(&old_waker)), Poll::Ready(Ok(3)));
 }
 
 #[test]
-fn a_task_that_waits_for_room_is_woken_by_a_reader_that_reads_on_or_leaves() {
+fn blocked_async_send_is_woken_when_reader_reads_or_leaves() {
     let topic = topic::<u32>(2);
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
-    producer.send_slice(&[0, 1]).expect("room");
+    producer.send_slice(&[0, 1]).expect("capacity");
     let woken = Arc::new(Woken::default());
     let waker = Waker::from(Arc::clone(&woken));
     let mut cx = Context::from_waker(&waker);
@@ -105,11 +105,11 @@ fn a_task_that_waits_for_room_is_woken_by_a_reader_that_reads_on_or_leaves() {
 }
 
 #[test]
-fn time_that_tasks_wait_for_room_counts_as_blocked() {
+fn async_wait_for_capacity_counts_as_blocked_time() {
     let topic = topic::<u32>(2);
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
-    producer.send_slice(&[0, 1]).expect("room");
+    producer.send_slice(&[0, 1]).expect("capacity");
     let before = topic.metrics().blocked;
     {
         let mut sending = pin!(producer.send_async(2));
@@ -122,13 +122,13 @@ fn time_that_tasks_wait_for_room_counts_as_blocked() {
 }
 
 #[test]
-fn a_cancelled_send_has_not_sent_and_its_value_goes_with_it() {
+fn cancelled_send_sends_nothing_and_drops_its_value() {
     let scales = Scales::default();
     let topic = topic(2);
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
     for number in 0..2 {
-        block_on(producer.send_async(scales.load(number))).expect("room");
+        block_on(producer.send_async(scales.load(number))).expect("capacity");
     }
     assert!(poll_once(producer.send_async(scales.load(2))).is_none());
     // Cancelled before it was polled at all.
@@ -137,31 +137,31 @@ fn a_cancelled_send_has_not_sent_and_its_value_goes_with_it() {
     assert_eq!((scales.alive(), topic.metrics().sent), (2, 2));
     assert_eq!(drain(&mut reader).iter().map(|load| load.number).collect::<Vec<_>>(), [0, 1]);
     for number in 4..6 {
-        producer.try_send(scales.load(number)).expect("all of the room is there");
+        producer.try_send(scales.load(number)).expect("all slots are free");
     }
     assert!(producer.try_send(scales.load(6)).is_err());
     assert_eq!(drain(&mut reader).iter().map(|load| load.number).collect::<Vec<_>>(), [4, 5]);
 }
 
 #[test]
-fn a_permit_is_room_for_one_value_and_dropped_unused_gives_it_back() {
+fn permit_reserves_one_slot_and_releases_it_on_drop() {
     for on_full in [OnFull::Block, OnFull::Reject, OnFull::DropOldest] {
         let topic = new_topic().capacity(2).on_full(on_full).create().expect("a topic");
         let mut reader = topic.consumer();
-        let (mut one, mut two) = (topic.producer().expect("one"), topic.producer().expect("two"));
-        let permit = block_on(one.reserve_async()).expect("room");
-        two.try_send(0).expect("the other place");
-        // Permits are kept by all: what has been promised is there.
+        let (mut one, mut two) = (topic.producer().expect("a producer"), topic.producer().expect("two"));
+        let permit = block_on(one.reserve_async()).expect("capacity");
+        two.try_send(0).expect("the other slot");
+        // Other producers cannot use a slot that a permit has reserved.
         if on_full != OnFull::DropOldest {
-            assert!(two.try_send(9).expect_err("the last place is promised").is_full(), "{on_full:?}");
+            assert!(two.try_send(9).expect_err("the last slot is reserved").is_full(), "{on_full:?}");
         }
-        permit.send(1).expect("promised");
+        permit.send(1).expect("reserved");
         assert_eq!(drain(&mut reader), [0, 1]);
-        drop(block_on(one.reserve_async()).expect("room"));
-        two.try_send(2).expect("room");
-        two.try_send(3).expect("given back");
+        drop(block_on(one.reserve_async()).expect("capacity"));
+        two.try_send(2).expect("capacity");
+        two.try_send(3).expect("the slot was released");
         assert_eq!(drain(&mut reader), [2, 3]);
-        let permit = block_on(one.reserve_async()).expect("room");
+        let permit = block_on(one.reserve_async()).expect("capacity");
         topic.close();
         let refused = permit.send(4).expect_err("closed meanwhile");
         assert!(refused.is_closed() && refused.into_inner() == 4);
@@ -170,7 +170,7 @@ fn a_permit_is_room_for_one_value_and_dropped_unused_gives_it_back() {
 }
 
 #[test]
-fn a_task_does_what_the_topic_says_when_it_is_full() {
+fn async_send_follows_on_full_policy() {
     let topic = new_topic().capacity(2).on_full(OnFull::Reject).create().expect("a topic");
     let _reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
@@ -194,7 +194,7 @@ fn a_task_does_what_the_topic_says_when_it_is_full() {
 }
 
 #[test]
-fn a_cancelled_receive_loses_nothing_and_every_other_is_woken() {
+fn cancelled_receive_loses_no_value_or_wake_up() {
     let topic = topic::<u32>(8);
     let mut members: Vec<_> = (0..4).map(|_| topic.group("g").join()).collect();
     let mut producer = topic.producer().expect("a producer");
@@ -206,31 +206,31 @@ fn a_cancelled_receive_loses_nothing_and_every_other_is_woken() {
                 let waker = Waker::from(Arc::clone(woken));
                 assert!(future.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
             }
-            producer.send(round).expect("room");
+            producer.send(round).expect("capacity");
             assert!(wakers.iter().all(|woken| woken.times() == 1), "all are woken");
-            // All that were woken are cancelled before they look.
+            // All woken futures are cancelled before they are polled again.
         }
         assert_eq!(members[round as usize % 4].try_recv(), Ok(Some(round)));
     }
-    // Nothing of a cancelled wait stays behind.
+    // A cancelled wait leaves no waker behind.
     let woken = Arc::new(Woken::default());
     let waker = Waker::from(Arc::clone(&woken));
     assert!(pin!(members[0].recv_async()).poll(&mut Context::from_waker(&waker)).is_pending());
     drop(waker);
     assert_eq!(Arc::strong_count(&woken), 1);
-    producer.send(20).expect("room");
+    producer.send(20).expect("capacity");
     assert_eq!((woken.times(), members[0].try_recv()), (0, Ok(Some(20))));
     let queue = queue::<u32>(8);
     let mut takers = [queue.consumer(), queue.consumer()];
     assert_eq!(poll_once(takers[0].take_async()), None);
-    queue.producer().expect("a producer").send(1).expect("room");
+    queue.producer().expect("a producer").send(1).expect("capacity");
     drop(takers[0].take_async());
     assert_eq!(poll_once(takers[1].take_async()), Some(Ok(1)));
     assert_eq!(poll_once(takers[0].take_async()), None);
 }
 
 #[test]
-fn a_cancelled_send_of_many_has_sent_the_first_and_leaves_the_rest() {
+fn cancelled_batch_send_leaves_unsent_suffix() {
     let topic = topic::<u32>(4);
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
@@ -262,7 +262,7 @@ fn a_cancelled_send_of_many_has_sent_the_first_and_leaves_the_rest() {
     assert!(block_on(producer.send_batch_async(&mut batch)).expect_err("closed").is_closed());
     assert_eq!((rest, &batch[..]), (&all[..], &[1][..]));
 
-    // Where nobody waits, a task does not either.
+    // With `OnFull::Reject`, an async send does not wait either.
     let topic = new_topic().capacity(2).on_full(OnFull::Reject).create().expect("a topic");
     let _reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
@@ -272,14 +272,14 @@ fn a_cancelled_send_of_many_has_sent_the_first_and_leaves_the_rest() {
 }
 
 #[test]
-fn a_cancelled_receive_of_many_has_received_none() {
+fn cancelled_batch_receive_consumes_nothing() {
     let topic = topic::<u32>(64);
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
     let mut values = Vec::new();
     assert_eq!(poll_once(reader.recv_batch_async(&mut values, 5)), None);
     assert_eq!(poll_once(reader.recv_batch_async(&mut values, 0)), Some(Ok(0)));
-    producer.send_batch(&mut Vec::from_iter(0..8)).expect("room");
+    producer.send_batch(&mut Vec::from_iter(0..8)).expect("capacity");
     drop(reader.recv_batch_async(&mut values, 5));
     assert_eq!(poll_once(reader.recv_batch_async(&mut values, 5)), Some(Ok(5)));
     assert_eq!(block_on(reader.recv_batch_async(&mut values, usize::MAX)), Ok(3));
@@ -292,7 +292,7 @@ fn a_cancelled_receive_of_many_has_received_none() {
     let mut values = Vec::new();
     assert_eq!(poll_once(taker.take_batch_async(&mut values, 5)), None);
     assert_eq!(poll_once(taker.take_batch_async(&mut values, 0)), Some(Ok(0)));
-    queue.producer().expect("a producer").send_batch(&mut Vec::from_iter(0..8)).expect("room");
+    queue.producer().expect("a producer").send_batch(&mut Vec::from_iter(0..8)).expect("capacity");
     drop(taker.take_batch_async(&mut values, 5));
     assert_eq!(poll_once(taker.take_batch_async(&mut values, 5)), Some(Ok(5)));
     assert_eq!(block_on(taker.take_batch_async(&mut values, usize::MAX)), Ok(3));
@@ -302,7 +302,7 @@ fn a_cancelled_receive_of_many_has_received_none() {
 }
 
 #[test]
-fn futures_that_lose_their_race_again_and_again_lose_no_value() {
+fn repeatedly_cancelled_futures_lose_no_value() {
     const ALL: u64 = 4_000;
     let queue = queue::<u64>(4);
     let takers: Vec<_> = (0..3)
@@ -311,7 +311,7 @@ fn futures_that_lose_their_race_again_and_again_lose_no_value() {
             thread::spawn(move || {
                 let mut taken = Vec::new();
                 loop {
-                    // Polled once, and dropped: as in a `select` that something else has won.
+                    // Polls the future once and drops it, as `select!` does when another branch wins.
                     match poll_once(taker.take_async()).unwrap_or_else(|| taker.take()) {
                         Ok(value) => taken.push(value),
                         Err(RecvError::Closed) => return taken,
@@ -343,7 +343,7 @@ fn futures_that_lose_their_race_again_and_again_lose_no_value() {
 }
 
 #[test]
-fn the_futures_can_be_sent_to_another_thread() {
+fn futures_can_be_sent_to_another_thread() {
     let topic = topic::<u32>(4);
     let (mut reader, mut producer) = (topic.consumer(), topic.producer().expect("a producer"));
     let reading = thread::spawn(move || {
@@ -357,10 +357,10 @@ fn the_futures_can_be_sent_to_another_thread() {
     });
     let sending = thread::spawn(move || {
         block_on(async move {
-            producer.send_async(1).await.expect("room");
-            producer.reserve_async().await.expect("room").send(2).expect("open");
-            producer.send_batch_async(&mut vec![3]).await.expect("room");
-            producer.send_slice_async(&mut &[4][..]).await.expect("room");
+            producer.send_async(1).await.expect("capacity");
+            producer.reserve_async().await.expect("capacity").send(2).expect("open");
+            producer.send_batch_async(&mut vec![3]).await.expect("capacity");
+            producer.send_slice_async(&mut &[4][..]).await.expect("capacity");
         });
     });
     joined("it is sent", sending);
@@ -369,7 +369,7 @@ fn the_futures_can_be_sent_to_another_thread() {
 
 #[cfg(feature = "stream")]
 #[test]
-fn a_consumer_is_a_stream_that_ends_when_the_topic_is_closed() {
+fn consumer_stream_ends_when_topic_is_closed() {
     use futures_core::Stream;
     use std::pin::Pin;
 
@@ -380,7 +380,7 @@ fn a_consumer_is_a_stream_that_ends_when_the_topic_is_closed() {
     let mut cx = Context::from_waker(&waker);
     assert_eq!(Pin::new(&mut reader).poll_next(&mut cx), Poll::Pending);
     let mut producer = topic.producer().expect("a producer");
-    (0..5).for_each(|value| producer.send(value).expect("never refused"));
+    (0..5).for_each(|value| producer.send(value).expect("never rejected"));
     assert_eq!(woken.times(), 1);
     assert_eq!(Pin::new(&mut reader).poll_next(&mut cx), Poll::Ready(Some(Err(Lagged { missed: 3 }))));
     assert_eq!(Pin::new(&mut reader).poll_next(&mut cx), Poll::Ready(Some(Ok(3))));
@@ -391,7 +391,7 @@ fn a_consumer_is_a_stream_that_ends_when_the_topic_is_closed() {
     assert_eq!(Pin::new(&mut reader).poll_next(&mut cx), Poll::Ready(None));
     assert_eq!(Pin::new(&mut reader).poll_next(&mut cx), Poll::Ready(None));
 
-    // From another thread, awaited.
+    // Awaits the stream while another thread sends.
     let topic = new_topic::<u32>().capacity(2).create().expect("a topic");
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
@@ -403,10 +403,10 @@ fn a_consumer_is_a_stream_that_ends_when_the_topic_is_closed() {
     joined("all is sent", sending);
 }
 
-/// What was dropped is passed over, as by the iterator.
+/// The stream skips dropped values, as the iterator does.
 #[cfg(feature = "stream")]
 #[test]
-fn a_consumer_of_a_queue_is_a_stream_that_ends_when_the_queue_is_closed_and_empty() {
+fn queue_stream_ends_when_closed_and_empty() {
     use futures_core::Stream;
     use std::pin::Pin;
 
@@ -417,7 +417,7 @@ fn a_consumer_of_a_queue_is_a_stream_that_ends_when_the_queue_is_closed_and_empt
     let mut cx = Context::from_waker(&waker);
     assert_eq!(Pin::new(&mut taker).poll_next(&mut cx), Poll::Pending);
     let mut producer = queue.producer().expect("a producer");
-    (0..5).for_each(|value| producer.send(value).expect("never refused"));
+    (0..5).for_each(|value| producer.send(value).expect("never rejected"));
     assert_eq!(woken.times(), 1);
     assert_eq!(Pin::new(&mut taker).poll_next(&mut cx), Poll::Ready(Some(3)));
     assert_eq!(Pin::new(&mut taker).poll_next(&mut cx), Poll::Ready(Some(4)));

@@ -23,7 +23,7 @@ fn add_topic(dir: &Path, name: &str) {
     close(broker);
 }
 
-/// Returns the error with which both the broker and `verify` refuse a directory.
+/// Returns the error with which both the broker and `verify` reject a directory.
 #[track_caller]
 fn refusal(dir: &Path) -> String {
     let by_verify = Directory::open(dir).and_then(|directory| directory.check()).expect_err("verify accepts it");
@@ -35,7 +35,7 @@ fn refusal(dir: &Path) -> String {
 }
 
 #[test]
-fn missing_outdated_foreign_or_truncated_file_is_refused_until_it_is_restored() {
+fn missing_outdated_foreign_or_truncated_file_is_rejected_until_restored() {
     let (dir, other) = (directory(), directory());
     let dir = dir.path();
     add_topic(other.path(), "foreign");
@@ -59,7 +59,7 @@ fn missing_outdated_foreign_or_truncated_file_is_refused_until_it_is_restored() 
     }
     fs::rename(dir.join("topics"), other.path().join("moved")).expect("moved");
     assert!(refusal(dir).contains("`topics/` is missing"));
-    fs::rename(other.path().join("moved"), dir.join("topics")).expect("the refusal has created nothing");
+    fs::rename(other.path().join("moved"), dir.join("topics")).expect("the failed open created nothing");
     assert_eq!(values(&open_dir(dir).topic("second").open().expect("it opens")), ["second"]);
 }
 
@@ -83,7 +83,7 @@ fn missing_meta_is_noticed_without_records_and_without_the_marker() {
 }
 
 #[test]
-fn meta_from_before_a_partition_was_added_is_refused() {
+fn meta_from_before_a_partition_was_added_is_rejected() {
     let dir = directory();
     let broker = open_dir(dir.path());
     let topic = small_topic(&broker, "t");
@@ -96,7 +96,7 @@ fn meta_from_before_a_partition_was_added_is_refused() {
 }
 
 #[test]
-fn verify_finds_damage_in_a_partition_exactly_where_the_broker_does() {
+fn verify_and_broker_agree_on_partition_corruption() {
     fn truncate(path: &Path, len: u64) {
         fs::OpenOptions::new().write(true).open(path).and_then(|file| file.set_len(len)).expect("truncated");
     }
@@ -109,7 +109,7 @@ fn verify_finds_damage_in_a_partition_exactly_where_the_broker_does() {
         ("no middle segment", true, |_, logs| fs::remove_file(&logs[1]).expect("removed")),
         ("no last segment", true, |_, logs| fs::remove_file(&logs[2]).expect("removed")),
         ("first segment cut in its records", true, |_, logs| truncate(&logs[0], 20_000)),
-        ("last segment cut behind its records", true, |_, logs| truncate(&logs[2], 60_000)),
+        ("last segment cut after its records", true, |_, logs| truncate(&logs[2], 60_000)),
         ("last segment empty", true, |_, logs| truncate(&logs[2], 0)),
         ("segments swapped", true, |_, logs| _ = fs::copy(&logs[0], &logs[2]).expect("copied")),
     ];
@@ -141,7 +141,7 @@ fn verify_finds_damage_in_a_partition_exactly_where_the_broker_does() {
     }
 }
 
-/// Returns what power cuts and kills before each operation of `work` leave.
+/// Returns the file system states that a power cut or a kill would leave before each operation of `work`.
 fn interrupted(fs: &Simulated, work: impl FnOnce()) -> Vec<Simulated> {
     let images = Arc::new(Mutex::new(Vec::new()));
     let theirs = Arc::clone(&images);
@@ -154,7 +154,7 @@ fn interrupted(fs: &Simulated, work: impl FnOnce()) -> Vec<Simulated> {
 }
 
 #[test]
-fn crash_during_the_first_open_or_the_first_topic_leaves_a_directory_that_opens() {
+fn directory_opens_after_crash_during_initialization() {
     let fs = machine();
     let images = interrupted(&fs, || {
         let mut producer = small_topic(&open_on(&fs), "t").producer_builder().build_idempotent("p").expect("built");

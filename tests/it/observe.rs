@@ -1,5 +1,5 @@
-//! What a broker tells of itself. What fails here in the field: an alarm that does not ring, one that rings all night,
-//! or a look at the broker that disturbs it.
+//! Metrics, readiness and alerts. These tests guard against an alert that never fires, an alert that repeats, and a
+//! snapshot that disturbs the broker.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -28,7 +28,7 @@ fn send(broker: &Broker, count: usize) {
     quick(&topic).send_batch(&vec![Record::new("v"); count]).expect("sent");
 }
 
-/// Has a group read and commit so many records, and leave.
+/// Reads and commits `count` records in a group, then leaves the group.
 fn read(broker: &Broker, group: &str, count: usize) {
     let builder = broker.consumer(group, Start::Earliest).topics(["t"]).max_poll_records(1);
     let mut consumer = builder.build().expect("a consumer");
@@ -52,7 +52,7 @@ fn told(alerts: &mut Consumer<Alert>) -> Vec<Alert> {
 }
 
 #[test]
-fn a_snapshot_says_who_reads_for_a_group_how_far_it_is_behind_and_for_how_long() {
+fn snapshot_reports_group_members_lag_and_unread_age() {
     let (clock, broker) = with_clock();
     send(&broker, 5);
     clock.advance(MINUTE);
@@ -62,7 +62,7 @@ fn a_snapshot_says_who_reads_for_a_group_how_far_it_is_behind_and_for_how_long()
     assert_eq!((group.group.as_str(), group.state, group.members.len()), ("g", GroupState::Empty, 0));
     assert_eq!((group.lag(), group.oldest_unread_age()), (5, Some(MINUTE)));
 
-    // One that has committed nothing counts from where it began.
+    // The lag of a group without commits counts from its start position.
     let mut latest = broker.consumer("new", Start::Latest).topics(["t"]).build().expect("a consumer");
     assert!(latest.poll(Duration::ZERO).expect("a poll").is_none());
     send(&broker, 1);
@@ -72,7 +72,7 @@ fn a_snapshot_says_who_reads_for_a_group_how_far_it_is_behind_and_for_how_long()
 }
 
 #[test]
-fn nothing_is_opened_for_a_look_and_groups_of_earlier_sessions_are_there() {
+fn snapshot_opens_no_topic_and_lists_persisted_groups() {
     let fs = machine();
     let broker = open_on(&fs);
     send(&broker, 5);
@@ -91,7 +91,7 @@ fn nothing_is_opened_for_a_look_and_groups_of_earlier_sessions_are_there() {
 }
 
 #[test]
-fn a_look_keeps_no_name_taken() {
+fn snapshot_does_not_keep_group_name_in_use() {
     let broker = Broker::in_memory().expect("a broker");
     broker.topic("t").create().expect("a topic");
     let is_over = AtomicBool::new(false);
@@ -112,55 +112,55 @@ fn a_look_keeps_no_name_taken() {
 }
 
 #[test]
-fn the_last_member_of_a_group_is_evicted_and_told_of_though_nobody_else_polls() {
+fn only_member_is_evicted_with_alert_by_housekeeping() {
     let (clock, broker) = with_clock();
     send(&broker, 1);
-    let mut alerts = broker.alerts().expect("it listens");
+    let mut alerts = broker.alerts().expect("an alert receiver");
     let silent = broker.consumer("g", Start::Earliest).topics(["t"]).poll_timeout(MINUTE).build().expect("a consumer");
     let member = silent.member_id().expect("it has joined");
     clock.advance(MINUTE / 2);
-    broker.housekeep().expect("kept");
+    broker.housekeep().expect("housekeeping succeeds");
     assert_eq!(told(&mut alerts), []);
     clock.advance(MINUTE);
-    broker.housekeep().expect("kept");
+    broker.housekeep().expect("housekeeping succeeds");
     let alerts = told(&mut alerts);
     let [Alert::MemberEvicted { group, member: evicted, .. }] = &alerts[..] else { panic!("{alerts:?}") };
     assert_eq!((group.as_str(), evicted), ("g", &member));
     assert_eq!(look(&broker).members_evicted, 1);
-    assert_eq!(look(&broker).groups, [], "nobody reads for it, and it has committed nothing");
+    assert_eq!(look(&broker).groups, [], "the group has no members and no commits");
 }
 
 #[test]
-fn a_fence_is_told_at_once_and_the_broker_is_not_ready_any_more() {
+fn partition_failure_raises_alert_and_clears_readiness() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
-    let mut alerts = broker.alerts().expect("it listens");
-    assert_eq!(broker.unready().expect("told"), []);
+    let mut alerts = broker.alerts().expect("an alert receiver");
+    assert_eq!(broker.unready().expect("readiness"), []);
     let mut producer = topic.producer().expect("a producer");
     producer.send(Record::new("v")).expect("sent");
     fs.fail(Fault::once(FaultKind::Eio).only(OpKind::SyncData));
     for _ in 0..2 {
-        assert_eq!(producer.send(Record::new("v")).expect_err("refused").error.kind(), "fenced");
+        assert_eq!(producer.send(Record::new("v")).expect_err("rejected").error.kind(), "fenced");
     }
     let alerts = told(&mut alerts);
     let [Alert::PartitionFenced { partition, durable_end, .. }] = &alerts[..] else { panic!("{alerts:?}") };
     assert_eq!((partition, *durable_end), (&partition_of("t", 0), 1));
-    assert_eq!(broker.unready().expect("told"), [Unready::Fenced(partition_of("t", 0))]);
+    assert_eq!(broker.unready().expect("readiness"), [Unready::Fenced(partition_of("t", 0))]);
     assert!(look(&broker).to_prometheus().contains("\nheadwater_ready 0\n"));
 }
 
 #[test]
-fn a_group_is_told_of_once_it_is_behind_and_once_it_has_caught_up() {
+fn lag_alerts_fire_once_when_behind_and_caught_up() {
     let (clock, broker) = with_clock();
-    let mut alerts = broker.alerts().expect("it listens");
+    let mut alerts = broker.alerts().expect("an alert receiver");
     broker.alert_beyond(GroupLimit::lag(2).age(MINUTE)).expect("set");
     broker.group("patient").alert_beyond(GroupLimit::none()).expect("set");
     send(&broker, 1);
     read(&broker, "g", 1);
     read(&broker, "patient", 1);
     let mut round = || {
-        broker.housekeep().expect("kept");
+        broker.housekeep().expect("housekeeping succeeds");
         told(&mut alerts)
     };
     let behind =
@@ -171,7 +171,7 @@ fn a_group_is_told_of_once_it_is_behind_and_once_it_has_caught_up() {
     send(&broker, 1);
     assert_eq!(round(), behind(3, 0));
     send(&broker, 1);
-    assert_eq!(round(), [], "it is known");
+    assert_eq!(round(), [], "the alert is not repeated");
     read(&broker, "g", 4);
     assert_eq!(round(), caught_up);
     send(&broker, 1);
@@ -180,9 +180,9 @@ fn a_group_is_told_of_once_it_is_behind_and_once_it_has_caught_up() {
 }
 
 #[test]
-fn a_disk_budget_that_runs_out_is_told_of_before_nothing_more_is_taken() {
+fn low_disk_budget_raises_alert() {
     let broker = builder_on(&Simulated::new(1)).disk_budget(16 * SMALL).open().expect("a broker");
-    let mut alerts = broker.alerts().expect("it listens");
+    let mut alerts = broker.alerts().expect("an alert receiver");
     let topic = small_topic(&broker, "t");
     let mut producer = quick(&topic);
     let value = vec![0; 10_000];
@@ -193,31 +193,31 @@ fn a_disk_budget_that_runs_out_is_told_of_before_nothing_more_is_taken() {
         // A pass frees the segment of the deleted records once it is sealed, so the budget is filled more than once.
         for _ in 0..3 {
             fill();
-            broker.housekeep().expect("kept");
+            broker.housekeep().expect("housekeeping succeeds");
         }
         let told = told(&mut alerts);
         assert!(is_short(&told), "{told:?}");
         assert!(
-            matches!(broker.unready().expect("told")[..], [Unready::DiskFull { wanted_bytes }] if wanted_bytes > 0)
+            matches!(broker.unready().expect("readiness")[..], [Unready::DiskFull { wanted_bytes }] if wanted_bytes > 0)
         );
 
-        topic.delete_records_before(0, topic.offsets(0).expect("there").end).expect("deleted");
-        broker.housekeep().expect("kept");
-        assert_eq!(broker.unready().expect("told"), []);
+        topic.delete_records_before(0, topic.offsets(0).expect("the partition exists").end).expect("deleted");
+        broker.housekeep().expect("housekeeping succeeds");
+        assert_eq!(broker.unready().expect("readiness"), []);
     }
 }
 
 #[test]
-fn who_listens_hears_the_end() {
+fn alert_receiver_returns_closed_after_broker_close() {
     let broker = Broker::in_memory().expect("a broker");
-    let mut alerts = broker.alerts().expect("it listens");
+    let mut alerts = broker.alerts().expect("an alert receiver");
     close(broker.clone());
     assert_eq!(alerts.recv(), Err(RecvError::Closed));
     assert_eq!(broker.alerts().unwrap_err().kind(), "closed");
 }
 
 #[test]
-fn a_page_for_prometheus_keeps_its_format_whatever_things_are_called() {
+fn prometheus_output_escapes_names_and_parses() {
     let broker = Broker::in_memory().expect("a broker");
     let ticks = broker.memory_topic::<u8>("ticks").create().expect("a topic");
     let _members = [ticks.group("a \"b\"\\\n").join(), ticks.consumer(), ticks.consumer()];
@@ -234,7 +234,7 @@ fn a_page_for_prometheus_keeps_its_format_whatever_things_are_called() {
 }
 
 #[test]
-fn who_may_not_look_at_the_broker_is_shown_nothing() {
+fn monitoring_is_denied_without_permission() {
     let broker = Broker::builder().in_memory().deny_by_default().open().expect("a broker");
     let plugin = broker.as_principal(Principal::user("plugin")).expect("a handle");
     let refusals = [
@@ -245,6 +245,6 @@ fn who_may_not_look_at_the_broker_is_shown_nothing() {
         plugin.group("g").alert_beyond(GroupLimit::none()).err(),
     ];
     for refusal in refusals {
-        assert_eq!(refusal.expect("refused").kind(), "denied");
+        assert_eq!(refusal.expect("rejected").kind(), "denied");
     }
 }

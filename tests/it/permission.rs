@@ -1,6 +1,5 @@
-//! Permissions and quotas in this process: what somebody who was handed a broker may do, and that it ends when it is
-//! taken back. What fails here in the field: a plugin that reads what it was never given, or an operator who locks
-//! everybody out.
+//! ACLs and quotas for in-process handles: what a principal may do, and that access ends when an ACL is removed. These
+//! tests guard against a plugin that reads without permission, and against an operator who locks out every user.
 
 use std::time::Duration;
 
@@ -13,13 +12,20 @@ fn user(name: &str) -> Principal {
     Principal::user(name)
 }
 
-/// A broker on which alice may do something with topics.
+/// Returns an unrestricted broker handle, and a handle for alice, who may perform `operations` on topic `orders`.
 fn broker_for_alice(operations: &[Operation]) -> (Broker, Broker) {
     let broker = Broker::builder().in_memory().deny_by_default().open().expect("a broker");
-    broker.topic("orders").create().expect("new").producer().expect("ours").send(Record::new("v0")).expect("sent");
+    broker
+        .topic("orders")
+        .create()
+        .expect("created")
+        .producer()
+        .expect("unrestricted")
+        .send(Record::new("v0"))
+        .expect("sent");
     let allowed = operations.iter().map(|operation| Acl::allow(user("alice"), *operation, Resource::topic("orders")));
     broker.acls().add(allowed).expect("added");
-    let theirs = broker.as_principal(user("alice")).expect("the program hands it out");
+    let theirs = broker.as_principal(user("alice")).expect("a handle for alice");
     (broker, theirs)
 }
 
@@ -30,27 +36,32 @@ fn assert_denied<T: std::fmt::Debug>(result: Result<T, impl Into<Error>>) {
 }
 
 #[test]
-fn without_acls_everybody_may_do_everything() {
+fn everything_is_allowed_without_acls() {
     let broker = Broker::in_memory().expect("a broker");
-    let theirs = broker.as_principal(user("alice")).expect("handed out");
+    let theirs = broker.as_principal(user("alice")).expect("a principal handle");
     let topic = theirs.topic("t").create().expect("allowed");
     topic.producer().expect("allowed").send(Record::new("v")).expect("allowed");
     theirs.delete_topic("t").expect("allowed");
 }
 
 #[test]
-fn a_first_acl_that_cannot_be_stored_locks_nobody_out() {
+fn failed_first_acl_does_not_enable_enforcement() {
     let fs = machine();
     let broker = open_on(&fs);
     let long = Resource::topic("x".repeat(2 << 20));
-    broker.acls().add([Acl::allow(user("alice"), Operation::Read, long)]).expect_err("it fits into no record");
-    broker.as_principal(user("alice")).expect("handed out").topic("t").create().expect("still allowed");
+    broker.acls().add([Acl::allow(user("alice"), Operation::Read, long)]).expect_err("too large for a record");
+    broker.as_principal(user("alice")).expect("a principal handle").topic("t").create().expect("still allowed");
     close(broker);
-    open_on(&fs).as_principal(user("alice")).expect("handed out").topic("t").open().expect("and after the next start");
+    open_on(&fs)
+        .as_principal(user("alice"))
+        .expect("a principal handle")
+        .topic("t")
+        .open()
+        .expect("still allowed after a restart");
 }
 
 #[test]
-fn what_was_allowed_ends_for_open_handles_when_it_is_taken_back() {
+fn removing_acl_revokes_access_of_open_handles() {
     let (broker, theirs) = broker_for_alice(&[Operation::Read, Operation::Write]);
     broker.acls().add([Acl::allow(user("alice"), Operation::Read, Resource::group("g"))]).expect("added");
     let orders = theirs.topic("orders").open().expect("allowed");
@@ -71,7 +82,7 @@ fn what_was_allowed_ends_for_open_handles_when_it_is_taken_back() {
     assert_denied(producer.send_if_next_offset(0, 2, Record::new("v2")).map_err(|refused| *refused.error));
     assert_denied(numbered.send(1, Record::new("v2")).map_err(|refused| *refused.error));
     assert_denied(orders.offsets(0));
-    assert_eq!(broker.topic("orders").open().expect("ours").offsets(0).expect("ours"), 0..2);
+    assert_eq!(broker.topic("orders").open().expect("unrestricted").offsets(0).expect("unrestricted"), 0..2);
 
     broker.acls().add(taken_back).expect("added");
     producer.send(Record::new("v2")).expect("allowed again");
@@ -79,7 +90,7 @@ fn what_was_allowed_ends_for_open_handles_when_it_is_taken_back() {
 }
 
 #[test]
-fn a_topic_that_may_not_be_described_and_one_that_is_not_there_look_alike() {
+fn forbidden_and_missing_topics_give_same_error() {
     let (_broker, theirs) = broker_for_alice(&[]);
     let there = theirs.topic("orders").open().expect_err("denied").to_string();
     let not_there = theirs.topic("ordres").open().expect_err("denied").to_string();
@@ -93,9 +104,16 @@ fn a_topic_that_may_not_be_described_and_one_that_is_not_there_look_alike() {
 }
 
 #[test]
-fn a_rule_of_names_reads_the_topics_that_it_may_and_hears_of_changes() {
+fn pattern_subscription_follows_acl_changes() {
     let (broker, theirs) = broker_for_alice(&[Operation::Read]);
-    broker.topic("salaries").create().expect("new").producer().expect("ours").send(Record::new("s")).expect("sent");
+    broker
+        .topic("salaries")
+        .create()
+        .expect("created")
+        .producer()
+        .expect("unrestricted")
+        .send(Record::new("s"))
+        .expect("sent");
     let mut reader = theirs.reader(Start::Earliest).topics_like("*").build().expect("allowed");
     let read = |reader: &headwater::Consumer| {
         reader.positions().iter().map(|(place, _)| place.topic.to_string()).collect::<Vec<_>>()
@@ -110,7 +128,7 @@ fn a_rule_of_names_reads_the_topics_that_it_may_and_hears_of_changes() {
 }
 
 #[test]
-fn queues_groups_and_memory_topics_are_asked_about() {
+fn queues_groups_and_memory_topics_are_authorized() {
     let (broker, theirs) = broker_for_alice(&[Operation::Read]);
     assert_denied(theirs.queue("mailers").topic("orders").build());
     assert_denied(theirs.group("mailers").describe());
@@ -125,13 +143,13 @@ fn queues_groups_and_memory_topics_are_asked_about() {
     broker.acls().add([Acl::deny(user("alice"), Operation::All, Resource::group("*"))]).expect("added");
     assert_denied(queue.take(Duration::ZERO).map(drop));
     assert!(theirs.groups().expect("allowed").is_empty());
-    job.ack().expect("what is in hand can be ended");
+    job.ack().expect("a job already taken can still be acked");
     let dead = theirs.queue("printers").topic("orders").dead_letter("orders");
     assert_denied(dead.build());
 }
 
 #[test]
-fn nobody_helps_themselves_to_more() {
+fn principal_cannot_escalate_its_privileges() {
     let (broker, theirs) = broker_for_alice(&[Operation::All]);
     assert_denied(theirs.as_principal(user("root")));
     assert_denied(theirs.acls().add([Acl::allow(user("alice"), Operation::All, Resource::CLUSTER)]));
@@ -140,11 +158,11 @@ fn nobody_helps_themselves_to_more() {
     assert_denied(theirs.housekeep());
     assert_denied(theirs.topic("another").create());
     assert_denied(theirs.close(Duration::ZERO));
-    assert_eq!(broker.acls().list().expect("ours").len(), 1, "and the broker is open");
+    assert_eq!(broker.acls().list().expect("unrestricted").len(), 1, "the broker is still open");
 }
 
 #[test]
-fn settings_and_partitions_are_two_permissions() {
+fn altering_config_and_partitions_need_separate_permissions() {
     let (_broker, theirs) = broker_for_alice(&[Operation::Alter]);
     let orders = theirs.topic("orders").open().expect("Alter implies Describe");
     assert_denied(orders.alter(|config| config.disk_priority = 7));
@@ -154,49 +172,50 @@ fn settings_and_partitions_are_two_permissions() {
 }
 
 #[test]
-fn acls_outlive_the_broker_and_no_acl_locks_a_super_user_out() {
+fn acls_survive_restart_and_never_block_super_users() {
     let fs = machine();
     let broker = open_on(&fs);
-    broker.topic("orders").create().expect("new");
+    broker.topic("orders").create().expect("created");
     let nobody = Acl::deny(Principal::everybody(), Operation::All, Resource::topic("*"));
     broker.acls().add([nobody.clone()]).expect("added");
     close(broker);
 
     let fs = fs.crash(1);
     let broker = builder_on(&fs).super_users([user("root")]).open().expect("opens");
-    assert_eq!(broker.acls().list().expect("ours"), [nobody]);
-    assert_denied(broker.as_principal(user("alice")).expect("handed out").topic("orders").open());
-    broker.as_principal(user("root")).expect("handed out").topic("orders").open().expect("a super user may");
+    assert_eq!(broker.acls().list().expect("unrestricted"), [nobody]);
+    assert_denied(broker.as_principal(user("alice")).expect("a principal handle").topic("orders").open());
+    broker.as_principal(user("root")).expect("a principal handle").topic("orders").open().expect("a super user may");
 
-    // The last ACL gone is no door left open, here or after the next start.
-    broker.as_principal(user("root")).expect("handed out").acls().remove(|_| true).expect("a super user may");
+    // Removing the last ACL does not turn authorization off, now or after a restart.
+    broker.as_principal(user("root")).expect("a principal handle").acls().remove(|_| true).expect("a super user may");
     close(broker);
-    assert_denied(open_on(&fs).as_principal(user("alice")).expect("handed out").topic("orders").open());
+    assert_denied(open_on(&fs).as_principal(user("alice")).expect("a principal handle").topic("orders").open());
 }
 
 #[test]
-fn an_acl_about_nothing_is_refused() {
+fn acl_with_empty_resource_name_is_rejected() {
     let broker = Broker::in_memory().expect("a broker");
     let refusal = broker.acls().add([Acl::allow(user("alice"), Operation::Read, Resource::topic(""))]);
-    assert_eq!(refusal.expect_err("about nothing").kind(), "invalid_config");
-    assert!(broker.acls().list().expect("ours").is_empty());
-    broker.as_principal(user("alice")).expect("handed out").topic("t").create().expect("still allowed");
+    assert_eq!(refusal.expect_err("empty resource name").kind(), "invalid_config");
+    assert!(broker.acls().list().expect("unrestricted").is_empty());
+    broker.as_principal(user("alice")).expect("a principal handle").topic("t").create().expect("still allowed");
 }
 
 #[test]
-fn a_consumer_over_its_quota_finds_nothing_for_a_while_and_loses_nothing() {
+fn throttled_consumer_pauses_and_loses_no_record() {
     let clock = Clock::manual(Timestamp(0));
     let broker = Broker::builder().in_memory().clock(clock.clone()).open().expect("a broker");
-    let topics = ["slow", "fast"].map(|name| broker.topic(name).create().expect("new"));
+    let topics = ["slow", "fast"].map(|name| broker.topic(name).create().expect("created"));
     for topic in &topics {
-        let mut producer = topic.producer().expect("ours");
+        let mut producer = topic.producer().expect("unrestricted");
         for _ in 0..2 {
             producer.send(Record::new(&[7; 1000])).expect("sent");
         }
     }
     let slow = QuotaEntity::Topic(Some(topics[0].name().clone()));
     broker.quotas().set(slow.clone(), Quota { fetch_bytes: Some(100), ..Quota::default() }).expect("set");
-    let mut reader = broker.reader(Start::Earliest).topics(["slow", "fast"]).max_poll_records(1).build().expect("ours");
+    let mut reader =
+        broker.reader(Start::Earliest).topics(["slow", "fast"]).max_poll_records(1).build().expect("unrestricted");
     let mut read = || {
         let mut names = Vec::new();
         while let Some(batch) = reader.poll(Duration::ZERO).expect("no error") {
@@ -207,41 +226,42 @@ fn a_consumer_over_its_quota_finds_nothing_for_a_while_and_loses_nothing() {
     };
     assert_eq!(read(), ["fast", "fast", "slow"]);
     clock.advance(Duration::from_secs(5));
-    assert_eq!(read(), [""; 0], "ten seconds' worth was let through");
+    assert_eq!(read(), [""; 0], "the first record used ten seconds of quota");
     clock.advance(Duration::from_secs(60));
     assert_eq!(read(), ["slow"]);
 
     broker.quotas().set(slow, Quota { fetch_bytes: Some(0), ..Quota::default() }).expect("set");
-    topics[0].producer().expect("ours").send(Record::new("more")).expect("sent");
-    assert_eq!(reader.poll(Duration::from_secs(60)).expect_err("it would never come").kind(), "no_quota");
+    topics[0].producer().expect("unrestricted").send(Record::new("more")).expect("sent");
+    assert_eq!(reader.poll(Duration::from_secs(60)).expect_err("the quota is zero").kind(), "no_quota");
 }
 
 #[test]
-fn a_quota_counts_for_topics_found_by_a_pattern_too() {
+fn quota_applies_to_pattern_subscriptions() {
     let broker = Broker::builder().in_memory().clock(Clock::manual(Timestamp(0))).open().expect("a broker");
-    let mut producer = broker.topic("orders").create().expect("new").producer().expect("ours");
+    let mut producer = broker.topic("orders").create().expect("created").producer().expect("unrestricted");
     (0..2).for_each(|_| _ = producer.send(Record::new(&[7; 1000])).expect("sent"));
     let slow = QuotaEntity::Principal(Some(user("alice")));
     broker.quotas().set(slow, Quota { fetch_bytes: Some(100), ..Quota::default() }).expect("set");
-    let theirs = broker.as_principal(user("alice")).expect("handed out");
-    let mut reader = theirs.reader(Start::Earliest).topics_like("o*").max_poll_records(1).build().expect("ours");
+    let theirs = broker.as_principal(user("alice")).expect("a principal handle");
+    let mut reader =
+        theirs.reader(Start::Earliest).topics_like("o*").max_poll_records(1).build().expect("unrestricted");
     assert!(reader.poll(Duration::ZERO).expect("no error").is_some());
-    assert!(reader.poll(Duration::ZERO).expect("no error").is_none(), "ten seconds' worth was let through");
+    assert!(reader.poll(Duration::ZERO).expect("no error").is_none(), "the first record used ten seconds of quota");
 }
 
 #[test]
-fn who_waits_for_its_quota_goes_on_when_it_is_raised() {
+fn throttled_send_resumes_when_quota_is_raised() {
     let broker = Broker::in_memory().expect("a broker");
-    let topic = broker.topic("t").create().expect("new");
+    let topic = broker.topic("t").create().expect("created");
     let entity = QuotaEntity::Principal(None);
     broker.quotas().set(entity.clone(), Quota { produce_bytes: Some(1), ..Quota::default() }).expect("set");
-    let theirs = broker.as_principal(user("alice")).expect("handed out").topic("t").open().expect("there");
+    let theirs = broker.as_principal(user("alice")).expect("a principal handle").topic("t").open().expect("opened");
     let mut producer = theirs.producer().expect("allowed");
-    producer.send(Record::new(&[7; 100_000])).expect("let through, to be made good in a day");
+    producer.send(Record::new(&[7; 100_000])).expect("accepted, with a throttle time of a day");
     let waiting =
         std::thread::spawn(move || producer.send(Record::new("next")).map(drop).map_err(|refused| *refused.error));
-    topic.producer().expect("ours").send(Record::new("the program has no principal")).expect("sent");
+    topic.producer().expect("unrestricted").send(Record::new("the program has no principal")).expect("sent");
     broker.quotas().set(entity, Quota::default()).expect("set");
     waiting.join().expect("no panic").expect("sent");
-    assert_eq!(topic.offsets(0).expect("there"), 0..3);
+    assert_eq!(topic.offsets(0).expect("the partition exists"), 0..3);
 }

@@ -1,5 +1,5 @@
-//! Sending and waiting. What fails here in the field: records in another order, in another partition, changed on the
-//! way, acked before they are safe, or lost together with the error that should have brought them back.
+//! Blocking sends. These tests guard against records that are reordered, altered, sent to the wrong partition or acked
+//! before they are durable, and against errors that fail to return the record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::support::{
 };
 
 #[test]
-fn send_returns_the_place_and_the_record_is_read_back_whole() {
+fn send_returns_partition_and_offset() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").partitions(2).create().expect("a topic");
     let mut producer = topic.producer().expect("a producer");
@@ -29,7 +29,7 @@ fn send_returns_the_place_and_the_record_is_read_back_whole() {
 }
 
 #[test]
-fn every_kind_of_record_comes_back_as_it_went_in() {
+fn every_kind_of_record_round_trips() {
     let clock = Clock::manual(Timestamp(5_000));
     let fs = headwater::fs::Simulated::memory();
     let broker = builder_on(&fs).clock(clock.clone()).open().expect("a broker");
@@ -72,13 +72,14 @@ fn every_kind_of_record_comes_back_as_it_went_in() {
     producer.send(Record::new("later")).expect("sent");
     assert_eq!(records(&topic), expected);
 
-    // The other two ways stamp alike.
+    // `send_batch` and `send_nowait` set the timestamp as `send` does.
     producer.send_batch(&[Record::new("batched")]).expect("sent");
-    drop(producer.send_nowait(Record::new("collected")).expect("taken"));
+    drop(producer.send_nowait(Record::new("collected")).expect("accepted"));
     let stamps: Vec<_> = records(&topic).iter().rev().take(2).map(|record| record.timestamp).collect();
     assert_eq!(stamps, [Timestamp(5_250); 2]);
 
-    // In one batch too, where times and offsets are kept as differences; and a null value is not an empty one.
+    // Sends the records again in one batch, which stores timestamps and offsets as deltas. Null and empty values must
+    // stay distinct.
     let again: Vec<Record<'_>> = expected.iter().map(OwnedRecord::as_record).collect();
     let batched = small_topic(&broker, "u");
     quick(&batched).send_batch(&again).expect("sent");
@@ -94,7 +95,7 @@ fn every_kind_of_record_comes_back_as_it_went_in() {
 }
 
 #[test]
-fn the_three_ways_to_send_keep_one_producers_order() {
+fn mixed_send_methods_preserve_producer_order() {
     for acks in [Acks::Appended, Acks::Synced] {
         let dir = directory();
         let broker = open_dir(dir.path());
@@ -111,7 +112,7 @@ fn the_three_ways_to_send_keep_one_producers_order() {
                     next += 1;
                 }
                 1 | 2 => {
-                    drop(producer.send_nowait(Record::new(&all[next])).expect("taken"));
+                    drop(producer.send_nowait(Record::new(&all[next])).expect("accepted"));
                     next += 1;
                 }
                 _ => {
@@ -130,7 +131,7 @@ fn the_three_ways_to_send_keep_one_producers_order() {
 }
 
 #[test]
-fn clones_on_many_threads_each_keep_their_order_and_nothing_is_lost_or_doubled() {
+fn concurrent_producer_clones_keep_order_without_loss_or_duplicates() {
     const THREADS: usize = 4;
     const EACH: usize = 2_000;
     let dir = directory();
@@ -145,7 +146,7 @@ fn clones_on_many_threads_each_keep_their_order_and_nothing_is_lost_or_doubled()
                 let record = Record::new(&value).partition(partition);
                 match number % 3 {
                     0 => drop(producer.send(record).expect("sent")),
-                    1 => drop(producer.send_nowait(record).expect("taken")),
+                    1 => drop(producer.send_nowait(record).expect("accepted")),
                     _ => drop(producer.send_batch(&[record]).expect("sent")),
                 }
             }
@@ -170,11 +171,11 @@ fn clones_on_many_threads_each_keep_their_order_and_nothing_is_lost_or_doubled()
 }
 
 #[test]
-fn a_batch_goes_to_its_partitions_in_order_and_the_answer_is_in_the_order_given() {
+fn send_batch_returns_offsets_in_input_order() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").partitions(3).create().expect("a topic");
     let mut producer = quick(&topic);
-    assert_eq!(producer.send_batch(&[]).expect("nothing is fine"), []);
+    assert_eq!(producer.send_batch(&[]).expect("an empty batch is valid"), []);
     let all = numbered(0..9);
     let batch: Vec<_> = (0..).zip(&all).map(|(at, value)| Record::new(value).partition([2, 0, 2][at % 3])).collect();
     let sent = producer.send_batch(&batch).expect("sent");
@@ -188,7 +189,7 @@ fn a_batch_goes_to_its_partitions_in_order_and_the_answer_is_in_the_order_given(
 }
 
 #[test]
-fn a_batch_larger_than_a_message_becomes_as_few_as_fit() {
+fn oversized_batch_is_split_into_fewest_batches() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").max_message_bytes(1024).create().expect("a topic");
     let value = [b'x'; 400];
@@ -199,7 +200,7 @@ fn a_batch_larger_than_a_message_becomes_as_few_as_fit() {
 }
 
 #[test]
-fn a_refused_batch_says_which_of_its_records_are_in_the_log() {
+fn failed_batch_reports_which_records_were_appended() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").partitions(2).max_message_bytes(1024).create().expect("a topic");
     let mut producer = quick(&topic);
@@ -215,12 +216,15 @@ fn a_refused_batch_says_which_of_its_records_are_in_the_log() {
     let told: Vec<_> = refused.sent.iter().flatten().map(|at| (at.partition, at.offset)).collect();
     assert_eq!(read.iter().map(|record| (record.partition, record.offset)).collect::<Vec<_>>(), told);
 
-    // Nothing is sent where a partition is wrong.
-    let before = topic.offsets(0).expect("there").end;
+    // With an unknown partition, the log grows only by the records that the error lists as sent.
+    let before = topic.offsets(0).expect("the partition exists").end;
     let refused = producer.send_batch(&[Record::new("v").partition(0), Record::new("v").partition(9)]);
     let refused = refused.expect_err("no partition 9");
-    assert_eq!(topic.offsets(0).expect("there").end - before, refused.sent.iter().flatten().count() as u64);
-    // And what was left over of a refused batch is not sent with the next.
+    assert_eq!(
+        topic.offsets(0).expect("the partition exists").end - before,
+        refused.sent.iter().flatten().count() as u64
+    );
+    // The unsent records of a failed batch are not sent with the next call.
     let at = producer.send(Record::new("next").partition(1)).expect("sent");
     assert_eq!(
         drain(&mut reader(&topic)).pop().map(|record| (record.offset, record.value)),
@@ -229,7 +233,7 @@ fn a_refused_batch_says_which_of_its_records_are_in_the_log() {
 }
 
 #[test]
-fn what_a_refused_batch_says_is_in_the_log_is_as_safe_as_the_acks_say() {
+fn appended_part_of_failed_batch_honours_acks() {
     let (value, too_large) = ([b'x'; 400], [b'x'; 1000]);
     for wrong in [Record::new(&too_large).partition(1), Record::new("v").partition(9)] {
         let fs = machine();
@@ -243,22 +247,22 @@ fn what_a_refused_batch_says_is_in_the_log_is_as_safe_as_the_acks_say() {
         let after = open_on(&fs.crash(0));
         let read = drain(&mut reader(&small_topic(&after, "t")));
         let found: Vec<_> = read.iter().map(|record| (record.partition, record.offset)).collect();
-        assert_eq!(found, told, "{}: said to be synced, gone after a power cut", refused.error);
+        assert_eq!(found, told, "{}: reported as synced, but lost in a power cut", refused.error);
     }
 }
 
 #[test]
-fn acks_are_given_when_the_record_survives_what_they_name() {
+fn acks_level_determines_what_survives_kill_and_power_cut() {
     for (acks, survives_power_cut) in [(Acks::Appended, false), (Acks::Synced, true)] {
         let fs = machine();
         let broker = open_on(&fs);
         let topic = broker.topic("t").segment_bytes(SMALL).flush_interval(None).create().expect("a topic");
-        // The first record makes the segment known to the disk.
+        // The first record makes the segment file durable.
         topic.producer().expect("a producer").send(Record::new("v0")).expect("sent");
         let mut producer = topic.producer_builder().acks(acks).build().expect("a producer");
         producer.send(Record::new("v1")).expect("sent");
         producer.send_batch(&[Record::new("v2")]).expect("sent");
-        producer.send_nowait(Record::new("v3")).expect("taken").wait().expect("acked");
+        producer.send_nowait(Record::new("v3")).expect("accepted").wait().expect("acked");
         producer.flush().expect("flushed");
         assert_eq!(values(&small_topic(&open_on(&fs.kill()), "t")), numbered(0..4), "{acks:?}, the process died");
         let left = if survives_power_cut { 4 } else { 1 };
@@ -268,7 +272,7 @@ fn acks_are_given_when_the_record_survives_what_they_name() {
 }
 
 #[test]
-fn flush_messages_bounds_what_a_power_cut_takes_whatever_the_acks() {
+fn flush_messages_bounds_loss_in_power_cut() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(SMALL).flush_messages(3).create().expect("a topic");
@@ -281,7 +285,7 @@ fn flush_messages_bounds_what_a_power_cut_takes_whatever_the_acks() {
 }
 
 #[test]
-fn keys_go_where_kafkas_java_client_sends_them() {
+fn key_partitioning_matches_kafka_java_client() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").partitions(1000).segment_bytes(SMALL).create().expect("a topic");
     let mut producer = quick(&topic);
@@ -299,15 +303,15 @@ fn keys_go_where_kafkas_java_client_sends_them() {
         let expected = (hash.cast_unsigned() & 0x7fff_ffff) % 1000;
         let record = || Record::new("v").key(key);
         assert_eq!(producer.send(record()).expect("sent").partition, expected, "{key:?}");
-        assert_eq!(producer.send_nowait(record()).expect("taken").partition(), expected, "{key:?}");
+        assert_eq!(producer.send_nowait(record()).expect("accepted").partition(), expected, "{key:?}");
         assert_eq!(producer.send_batch(&[record()]).expect("sent")[0].partition, expected, "{key:?}");
         let elsewhere = record().partition((expected + 1) % 1000);
-        assert_eq!(producer.send(elsewhere).expect("sent").partition, (expected + 1) % 1000, "its own wish counts");
+        assert_eq!(producer.send(elsewhere).expect("sent").partition, (expected + 1) % 1000, "explicit partition wins");
     }
 }
 
 #[test]
-fn records_without_a_key_spread_over_all_partitions_batch_by_batch() {
+fn keyless_records_spread_over_partitions_per_batch() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").partitions(4).create().expect("a topic");
     let partitions_with_records =
@@ -329,13 +333,13 @@ fn records_without_a_key_spread_over_all_partitions_batch_by_batch() {
     }
     assert_eq!(partitions_with_records(&topic), 4, "send_batch");
 
-    // Full batches: many records, each batch in one partition, and all partitions in turn.
+    // With full batches, each batch goes to one partition and the partitions take turns.
     let topic = broker.topic("w").partitions(4).create().expect("a topic");
     let mut producer =
         topic.producer_builder().acks(Acks::Appended).linger(crate::support::FOR_EVER).batch_bytes(2048).build();
     let producer = producer.as_mut().expect("a producer");
     for _ in 0..4_000 {
-        drop(producer.send_nowait(Record::new(&[b'x'; 100])).expect("taken"));
+        drop(producer.send_nowait(Record::new(&[b'x'; 100])).expect("accepted"));
     }
     producer.flush().expect("flushed");
     let metrics = topic.metrics();
@@ -351,7 +355,7 @@ fn producer_of(topic: &headwater::Topic) -> headwater::Producer {
 }
 
 #[test]
-fn a_partitioner_of_ones_own_is_asked_once_a_record_and_its_mistakes_refuse_the_record() {
+fn custom_partitioner_runs_once_and_its_errors_reject_record() {
     #[derive(Debug, Default)]
     struct ByValue(Arc<AtomicUsize>);
     impl Partitioner for ByValue {
@@ -374,7 +378,7 @@ fn a_partitioner_of_ones_own_is_asked_once_a_record_and_its_mistakes_refuse_the_
 
     assert_eq!(producer.send(Record::new("v")).expect("sent").partition, 2);
     assert_eq!(producer.send(Record::new("v").partition(1)).expect("sent").partition, 1);
-    assert_eq!(asked.load(Ordering::SeqCst), 1, "not asked where the record says it");
+    assert_eq!(asked.load(Ordering::SeqCst), 1, "not called for an explicit partition");
     producer.send(Record::new("anywhere")).expect("sent");
     let in_log = |topic: &headwater::Topic| topic.metrics().iter().map(|of| of.records_appended).sum::<u64>();
     let before = in_log(&topic);
@@ -387,12 +391,12 @@ fn a_partitioner_of_ones_own_is_asked_once_a_record_and_its_mistakes_refuse_the_
         assert_eq!((refused.error.kind(), &refused.sent[..]), (kind, &[None][..]));
     }
     producer.flush().expect("flushed");
-    assert_eq!(in_log(&topic), before, "a refused record was sent");
+    assert_eq!(in_log(&topic), before, "a rejected record was sent");
     assert_eq!(producer.send(Record::new("v")).expect("as before").partition, 2);
 }
 
 #[test]
-fn a_record_that_is_too_large_comes_back_with_size_and_limit() {
+fn oversized_record_is_returned_with_size_and_limit() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").max_message_bytes(2048).create().expect("a topic");
     let mut producer = quick(&topic);
@@ -404,30 +408,30 @@ fn a_record_that_is_too_large_comes_back_with_size_and_limit() {
     assert_eq!(refused.into_inner(), record());
     assert_eq!(producer.send_nowait(record()).expect_err("too large").into_inner(), record());
     assert_eq!(producer.send_batch(&[record()]).expect_err("too large").sent, [None]);
-    // "That large less about 100 bytes" is taken, also where it is larger than what is collected for.
+    // A record about 100 bytes below the limit is accepted, even if it is larger than `batch_bytes`.
     let mut small = topic.producer_builder().batch_bytes(512).acks(Acks::Appended).build().expect("a producer");
     let large = [b'y'; 1900];
-    small.send_nowait(Record::new("before")).expect("taken").wait().expect("appended");
-    let large = small.send_nowait(Record::new(&large)).expect("taken");
-    let after = small.send_nowait(Record::new("after")).expect("taken");
+    small.send_nowait(Record::new("before")).expect("accepted").wait().expect("appended");
+    let large = small.send_nowait(Record::new(&large)).expect("accepted");
+    let after = small.send_nowait(Record::new("after")).expect("accepted");
     assert_eq!((large.wait().expect("appended"), after.wait().expect("appended")), (1, 2));
     let refusal = topic.producer_builder().batch_bytes(511).build().expect_err("below the limit");
     assert!(matches!(refusal, Error::InvalidConfig { setting: "batch.size", .. }), "{refusal}");
 }
 
 #[test]
-fn a_send_that_the_disk_refuses_gives_the_record_back_and_leaves_nothing_behind() {
-    // The first append makes a file, sizes it, gives it blocks, and asks for more of them.
+fn send_on_full_disk_returns_record_and_appends_nothing() {
+    // The first append creates a file, sets its length, allocates blocks, and then allocates more.
     for (kind, passed) in [(OpKind::SetLen, 0), (OpKind::Allocate, 0), (OpKind::Allocate, 1)] {
         let fs = machine();
         let broker = open_on(&fs);
         let topic = small_topic(&broker, "t");
         let mut producer = topic.producer().expect("a producer");
         fs.fail(Fault::once(FaultKind::Enospc).only(kind).after(fs.operations_of(kind) + passed));
-        let refused = producer.send(Record::new("v0").key("k")).expect_err("no room for a segment");
+        let refused = producer.send(Record::new("v0").key("k")).expect_err("no space for a segment");
         assert!(refused.error.is_full() && refused.error.is_retriable(), "{kind:?} {passed}: {refused}");
         assert_eq!((topic.metrics()[0].appends_refused, topic.metrics()[0].log_end), (1, 0), "{kind:?} {passed}");
-        assert_eq!(producer.send(refused.into_inner()).expect("there is room").offset, 0);
+        assert_eq!(producer.send(refused.into_inner()).expect("space is free again").offset, 0);
         assert_eq!(values(&topic), ["v0"]);
     }
 }

@@ -1,4 +1,5 @@
-//! Durable topics as work queues: what each answer to a job does, at once, later, and after the process has ended.
+//! Durable topics as work queues: the effect of acking, retrying and rejecting a job, immediately, later, and after a
+//! restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -26,17 +27,17 @@ const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const NOW: Timestamp = Timestamp(1_700_000_000_000);
 
-/// A broker on a machine, with a clock that stands still.
+/// Opens a broker on the simulated file system with a manual clock.
 fn open(fs: &Simulated, clock: &Clock) -> Broker {
     builder_on(fs).clock(clock.clone()).open().expect("the broker opens")
 }
 
 fn send(topic: &Topic, values: &[String]) {
     let records: Vec<Record<'_>> = values.iter().map(Record::new).collect();
-    topic.producer().expect("a producer").send_batch(&records).expect("they are taken");
+    topic.producer().expect("a producer").send_batch(&records).expect("sent");
 }
 
-/// A topic with so many jobs, and a queue of it that has a place for dead letters.
+/// Returns a builder for the queue `mailers` on topic `orders`, with the dead-letter topic `dead`.
 fn mailers(broker: &Broker) -> QueueBuilder {
     broker
         .queue("mailers")
@@ -59,10 +60,10 @@ fn take(queue: &Queue) -> Delivery {
 #[track_caller]
 fn take_none(queue: &Queue) {
     let job = queue.take(Duration::ZERO).expect("a take");
-    assert!(job.is_none(), "{job:?} came though none was ready");
+    assert!(job.is_none(), "expected no ready job, got {job:?}");
 }
 
-/// The offsets and counts of what is ready.
+/// Takes all ready jobs, and returns the offset and delivery count of each.
 fn take_all(queue: &Queue) -> Vec<(u64, u32)> {
     let jobs = queue.take_batch(usize::MAX, Duration::ZERO).expect("a take");
     jobs.iter().map(|job| (job.offset(), job.deliveries())).collect()
@@ -73,7 +74,7 @@ fn value(job: &Delivery) -> String {
 }
 
 #[test]
-fn jobs_come_oldest_first_and_what_is_acked_never_comes_back() {
+fn jobs_arrive_oldest_first_and_acked_jobs_stay_done() {
     let dir = directory();
     let broker = open_dir(dir.path());
     let queue = with_jobs(&broker, 5);
@@ -89,11 +90,11 @@ fn jobs_come_oldest_first_and_what_is_acked_never_comes_back() {
     let broker = open_dir(dir.path());
     take_none(&mailers(&broker).build().expect("the queue opens"));
     let consumer = broker.consumer("mailers", Start::Earliest).topics(["orders"]).build().expect("the name is free");
-    assert_eq!(consumer.committed(&partition_of("orders", 0)), Some(5), "lag and retention go by it");
+    assert_eq!(consumer.committed(&partition_of("orders", 0)), Some(5), "lag and retention use the committed offset");
 }
 
 #[test]
-fn acks_out_of_order_survive_the_death_of_the_process_and_the_others_come_back() {
+fn out_of_order_acks_survive_restart_and_unacked_jobs_return() {
     let fs = machine();
     let broker = open_on(&fs);
     let queue = with_jobs(&broker, 6);
@@ -112,7 +113,7 @@ fn acks_out_of_order_survive_the_death_of_the_process_and_the_others_come_back()
 }
 
 #[test]
-fn a_job_that_is_not_answered_in_time_goes_to_another_and_the_late_answer_is_refused() {
+fn timed_out_job_is_redelivered_and_late_ack_rejected() {
     let (fs, clock) = (machine(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     let queue = with_jobs(&broker, 1);
@@ -124,11 +125,11 @@ fn a_job_that_is_not_answered_in_time_goes_to_another_and_the_late_answer_is_ref
     take_none(&queue);
     clock.advance(SECOND);
 
-    // Too late, though nobody has it yet.
-    assert_eq!(slow.extend(MINUTE).expect_err("its time is up").kind(), "delivery_expired");
+    // The delivery has expired, although no other worker has taken the job yet.
+    assert_eq!(slow.extend(MINUTE).expect_err("expired").kind(), "delivery_expired");
     let again = take(&queue);
     assert_eq!((again.offset(), again.deliveries(), queue.metrics().expired), (0, 2, 1));
-    let late = slow.ack().expect_err("another has it");
+    let late = slow.ack().expect_err("the job was redelivered");
     assert!(matches!(late, Error::DeliveryExpired { offset: 0, .. }), "{late}");
     assert!(late.to_string().contains("\"mailers\""), "{late}");
     take_none(&queue);
@@ -138,12 +139,12 @@ fn a_job_that_is_not_answered_in_time_goes_to_another_and_the_late_answer_is_ref
 }
 
 #[test]
-fn a_job_given_back_rests_for_as_long_as_was_said_and_others_come_meanwhile() {
+fn retried_job_is_delayed_without_blocking_others() {
     let (fs, clock) = (machine(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     let queue = with_jobs(&broker, 3);
-    take(&queue).retry_after(30 * SECOND).expect("given back");
-    take(&queue).retry().expect("given back by backoff: 10 s");
+    take(&queue).retry_after(30 * SECOND).expect("retried");
+    take(&queue).retry().expect("retried with the 10 s backoff");
     take(&queue).ack().expect("an ack");
     take_none(&queue);
     assert_eq!(queue.metrics().delayed, 2);
@@ -156,10 +157,10 @@ fn a_job_given_back_rests_for_as_long_as_was_said_and_others_come_meanwhile() {
 }
 
 #[test]
-fn a_delay_outlives_the_process_and_no_jump_of_the_clock_makes_it_longer() {
+fn retry_delay_survives_restart_and_clock_jumps() {
     let (fs, clock) = (machine(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
-    take(&with_jobs(&broker, 1)).retry_after(MINUTE).expect("given back");
+    take(&with_jobs(&broker, 1)).retry_after(MINUTE).expect("retried");
     let hour = 3_600_000;
     let cases = [(0, true), (40_000, true), (59_999, true), (60_000, false), (hour, false), (-hour, true)];
     for (jump, waits) in cases {
@@ -176,7 +177,7 @@ fn a_delay_outlives_the_process_and_no_jump_of_the_clock_makes_it_longer() {
 }
 
 #[test]
-fn a_worker_that_panics_or_drops_its_job_does_not_lose_it() {
+fn dropped_job_is_redelivered_also_after_panic() {
     let (fs, clock) = (machine(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     let queue = with_jobs(&broker, 1);
@@ -195,7 +196,7 @@ fn a_worker_that_panics_or_drops_its_job_does_not_lose_it() {
     job.ack().expect("an ack");
 }
 
-/// The headers of a dead letter, less what they begin with.
+/// Returns the dead-letter headers of a record, without their `headwater.dead.` prefix.
 fn headers(letter: &OwnedRecord) -> BTreeMap<&str, &str> {
     let headers = letter.headers.iter().filter_map(|(name, value)| Some((name.as_str(), value.as_deref()?)));
     let texts = headers.filter_map(|(name, value)| Some((name.strip_prefix("headwater.dead.")?, value)));
@@ -203,24 +204,24 @@ fn headers(letter: &OwnedRecord) -> BTreeMap<&str, &str> {
 }
 
 #[test]
-fn a_job_that_uses_up_its_deliveries_becomes_a_dead_letter_that_tells_where_it_came_from() {
+fn exhausted_job_becomes_dead_letter_with_origin_headers() {
     let (fs, clock) = (machine(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     let orders = small_topic(&broker, "orders");
     let record = Record::new(b"spoilt").key(b"k").header("trace", b"4bf9").timestamp(Timestamp(77));
-    orders.producer().expect("a producer").send(record).expect("it is taken");
+    orders.producer().expect("a producer").send(record).expect("sent");
     let queue = mailers(&broker).max_deliveries(2).build().expect("the queue opens");
 
-    take(&queue).retry().expect("given back");
+    take(&queue).retry().expect("retried");
     clock.advance(10 * SECOND);
     let dead = broker.topic("dead").open().expect("made with the queue");
     assert_eq!(records(&dead), []);
-    take(&queue).retry().expect("given up");
+    take(&queue).retry().expect("dead-lettered");
     let letters = records(&dead);
     assert_eq!(letters.len(), 1);
     let letter = &letters[0];
     assert_eq!((letter.key.as_deref(), letter.value.as_deref()), (Some(&b"k"[..]), Some(&b"spoilt"[..])));
-    assert_eq!(letter.headers[0], ("trace".into(), Some(b"4bf9".to_vec())), "its own come first");
+    assert_eq!(letter.headers[0], ("trace".into(), Some(b"4bf9".to_vec())), "the original headers come first");
     let expected = [
         ("queue", "mailers"),
         ("topic", "orders"),
@@ -231,37 +232,37 @@ fn a_job_that_uses_up_its_deliveries_becomes_a_dead_letter_that_tells_where_it_c
         ("reason", "retried"),
     ];
     assert_eq!(headers(letter), BTreeMap::from(expected));
-    assert!(letter.timestamp > NOW, "it is kept as long as a letter of now: {:?}", letter.timestamp);
+    assert!(letter.timestamp > NOW, "a dead letter gets the current time, for retention: {:?}", letter.timestamp);
     clock.advance(FOR_EVER);
     take_none(&queue);
     assert_eq!(queue.metrics().dead_lettered, 1);
 }
 
 #[test]
-fn every_way_to_lose_a_worker_ends_in_the_dead_letters_and_says_which() {
+fn dead_letter_reason_names_how_delivery_ended() {
     let (fs, clock) = (machine(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     send(&small_topic(&broker, "orders"), &numbered(0..4));
     let queue = mailers(&broker).max_deliveries(1).build().expect("the queue opens");
-    take(&queue).reject().expect("given up");
+    take(&queue).reject().expect("dead-lettered");
     drop(take(&queue));
     let _slow = take(&queue);
     clock.advance(MINUTE);
     let _interrupted = take(&queue);
 
-    // The process dies while a worker has the last one.
+    // The process dies while a worker holds the last job.
     let broker = open(&fs.kill(), &clock);
     let queue = mailers(&broker).max_deliveries(1).build().expect("the queue opens");
     take_none(&queue);
     take_none(&queue);
-    let letters = records(&broker.topic("dead").open().expect("there"));
+    let letters = records(&broker.topic("dead").open().expect("opened"));
     let told: Vec<_> = letters.iter().map(|letter| (headers(letter)["offset"], headers(letter)["reason"])).collect();
     assert_eq!(told, [("0", "rejected"), ("1", "dropped"), ("2", "timed-out"), ("3", "interrupted")]);
     assert_eq!(queue.metrics().oldest_age, None);
 }
 
 #[test]
-fn without_a_place_for_dead_letters_a_job_is_delivered_for_ever_and_a_rejection_is_refused() {
+fn without_dead_letter_topic_retries_are_unlimited_and_reject_fails() {
     let (fs, clock) = (machine(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     send(&small_topic(&broker, "orders"), &numbered(0..1));
@@ -270,27 +271,27 @@ fn without_a_place_for_dead_letters_a_job_is_delivered_for_ever_and_a_rejection_
         let job = take(&queue);
         assert_eq!(job.deliveries(), deliveries);
         if deliveries == 30 {
-            let refusal = job.reject().expect_err("there is no topic for it");
+            let refusal = job.reject().expect_err("no dead-letter topic");
             assert!(refusal.is_invalid_input() && refusal.to_string().contains("dead_letter"), "{refusal}");
         } else {
-            job.retry().expect("given back");
+            job.retry().expect("retried");
         }
         clock.advance(SECOND);
     }
-    assert_eq!(queue.redrive(1).expect_err("there are none").kind(), "invalid_config");
+    assert_eq!(queue.redrive(1).expect_err("no dead-letter topic").kind(), "invalid_config");
 }
 
 #[test]
-fn a_dead_letter_that_finds_no_room_waits_with_its_job_and_the_error_is_told() {
+fn dead_letter_waits_for_disk_space_and_reports_error() {
     let (fs, clock) = (machine(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     send(&small_topic(&broker, "orders"), &numbered(0..2));
     let queue = mailers(&broker).max_deliveries(1).ack_acks(Acks::Appended).build().expect("the queue opens");
     let (first, second) = (take(&queue), take(&queue));
     fs.set_capacity(0);
-    assert!(first.reject().expect_err("no room").is_full());
+    assert!(first.reject().expect_err("the disk is full").is_full());
     drop(second);
-    assert!(queue.take(Duration::ZERO).expect_err("nothing but trouble").is_full());
+    assert!(queue.take(Duration::ZERO).expect_err("the dead letters cannot be written").is_full());
     let metrics = queue.metrics();
     assert_eq!((metrics.dead_waiting, metrics.dead_lettered), (2, 0));
     assert!(metrics.dead_letters_refused >= 2, "{metrics:?}");
@@ -299,13 +300,13 @@ fn a_dead_letter_that_finds_no_room_waits_with_its_job_and_the_error_is_told() {
     take_none(&queue);
     clock.advance(SECOND);
     take_none(&queue);
-    let dead = broker.topic("dead").open().expect("there");
+    let dead = broker.topic("dead").open().expect("opened");
     assert_eq!(values(&dead), numbered(0..2));
     assert_eq!(queue.metrics().dead_waiting, 0);
 }
 
 #[test]
-fn dead_letters_are_sent_back_once_and_only_those_of_the_queue() {
+fn redrive_resends_only_own_dead_letters_once() {
     let (fs, clock) = (machine(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     let orders = broker.topic("orders").partitions(2).segment_bytes(64 << 10).create().expect("a topic");
@@ -313,13 +314,13 @@ fn dead_letters_are_sent_back_once_and_only_those_of_the_queue() {
     for number in 0..6 {
         let value = format!("v{number}");
         let record = Record::new(&value).key(b"k").header("trace", &value).partition(number % 2);
-        producer.send(record).expect("it is taken");
+        producer.send(record).expect("sent");
     }
     let other = broker.queue("others").topic("orders").dead_letter("dead").build().expect("the queue opens");
-    take(&other).reject().expect("given up");
+    take(&other).reject().expect("dead-lettered");
     let queue = mailers(&broker).build().expect("the queue opens");
     for _ in 0..6 {
-        take(&queue).reject().expect("given up");
+        take(&queue).reject().expect("dead-lettered");
     }
     assert_eq!(queue.redrive(2).expect("two go back"), 2);
     let queue_again = {
@@ -337,15 +338,19 @@ fn dead_letters_are_sent_back_once_and_only_those_of_the_queue() {
     assert_eq!(back, expected);
     for job in &jobs {
         let record = job.record().to_owned_record();
-        assert_eq!(record.headers, [("trace".to_string(), Some(value(job).into_bytes()))], "as it was sent at first");
+        assert_eq!(
+            record.headers,
+            [("trace".to_string(), Some(value(job).into_bytes()))],
+            "the original headers are restored"
+        );
         assert_eq!(record.key.as_deref(), Some(&b"k"[..]));
     }
     let other = broker.queue("others").topic("orders").dead_letter("dead").build().expect("the queue opens");
-    assert_eq!(other.redrive(u64::MAX).expect("its own"), 1);
+    assert_eq!(other.redrive(u64::MAX).expect("its own dead letter"), 1);
 }
 
 #[test]
-fn so_many_jobs_may_be_open_and_what_is_done_does_not_count() {
+fn max_in_flight_does_not_count_acked_jobs() {
     let (fs, clock) = (machine(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     send(&small_topic(&broker, "orders"), &numbered(0..100));
@@ -355,12 +360,12 @@ fn so_many_jobs_may_be_open_and_what_is_done_does_not_count() {
         take(&queue).ack().expect("an ack");
     }
     let held = queue.take_batch(10, Duration::ZERO).expect("a take");
-    assert_eq!(held.len(), 2, "three are open");
+    assert_eq!(held.len(), 2, "three are in flight");
     take_none(&queue);
     let metrics = queue.metrics();
     assert_eq!((metrics.partitions_full, metrics.in_flight, metrics.done_beyond_prefix), (1, 3, 49));
 
-    // Room wakes those who wait for it.
+    // An ack frees capacity and wakes a waiting worker.
     let waiting = thread::spawn({
         let queue = queue.clone();
         move || queue.take(PATIENCE).expect("a take").map(|job| job.offset())
@@ -371,15 +376,15 @@ fn so_many_jobs_may_be_open_and_what_is_done_does_not_count() {
 }
 
 #[test]
-fn handles_of_one_name_are_one_queue_and_must_agree_on_how_it_is_run() {
+fn handles_with_same_name_share_queue_and_settings() {
     let broker = open_on(&machine());
     let queue = with_jobs(&broker, 2);
-    let second = mailers(&broker).build().expect("the same");
+    let second = mailers(&broker).build().expect("equal settings");
     let (one, other) = (take(&queue), take(&second));
     assert_eq!((one.offset(), other.offset()), (0, 1));
-    second.ack_all([one, other]).expect("whoever took them");
+    second.ack_all([one, other]).expect("any handle can ack");
 
-    let refusal = mailers(&broker).max_deliveries(9).build().expect_err("others were said first");
+    let refusal = mailers(&broker).max_deliveries(9).build().expect_err("conflicting settings");
     assert_eq!(refusal.kind(), "inconsistent_group");
     let consumer = || broker.consumer("mailers", Start::Earliest).topics(["orders"]).build();
     assert_eq!(consumer().expect_err("the queue has the name").kind(), "group_in_use");
@@ -387,11 +392,11 @@ fn handles_of_one_name_are_one_queue_and_must_agree_on_how_it_is_run() {
     let reader = consumer().expect("the name is free");
     assert_eq!(mailers(&broker).build().expect_err("the consumer has it").kind(), "group_in_use");
     drop(reader);
-    mailers(&broker).max_deliveries(9).build().expect("nobody is left to disagree");
+    mailers(&broker).max_deliveries(9).build().expect("no other handle is left");
 }
 
 #[test]
-fn settings_outside_their_limits_are_refused_with_the_limit() {
+fn invalid_queue_settings_are_rejected_with_limit() {
     let broker = open_on(&machine());
     small_topic(&broker, "orders");
     broker.topic("narrow").segment_bytes(64 << 10).max_message_bytes(1024).create().expect("a topic");
@@ -413,11 +418,11 @@ fn settings_outside_their_limits_are_refused_with_the_limit() {
         assert!(refusal.to_string().contains(text), "{refusal}");
     }
     assert_eq!(broker.queue("no/name").topic("orders").build().expect_err("a name").kind(), "invalid_name");
-    queue().build().expect("what was refused left nothing behind");
+    queue().build().expect("the failed builds left no state");
 }
 
 #[test]
-fn who_waits_is_woken_by_a_record_by_a_job_that_is_due_and_by_the_end_of_the_broker() {
+fn waiting_take_wakes_on_record_redelivery_and_close() {
     let dir = directory();
     let broker = open_dir(dir.path());
     let orders = small_topic(&broker, "orders");
@@ -431,21 +436,21 @@ fn who_waits_is_woken_by_a_record_by_a_job_that_is_due_and_by_the_end_of_the_bro
     send(&orders, &numbered(0..1));
     assert_eq!(joined("the first", first).expect("a take"), Some((0, 1)));
 
-    // It was dropped, and rests for a second by backoff; then it is kept too long.
+    // The job was dropped, so it backs off for a second. Its second delivery then exceeds the visibility timeout.
     let second = queue.take(PATIENCE).expect("a take").expect("it is due by then");
     assert_eq!(second.deliveries(), 2);
-    let third = queue.take(PATIENCE).expect("a take").expect("it was kept too long");
+    let third = queue.take(PATIENCE).expect("a take").expect("the visibility timeout expires");
     assert_eq!(third.deliveries(), 3);
     third.ack().expect("in time");
 
     let last = waiting(&queue);
     close(broker);
-    let told = joined("the last", last).expect_err("there will be none");
+    let told = joined("the last", last).expect_err("the broker is closed");
     assert!(told.is_closed(), "{told}");
 }
 
 #[test]
-fn who_waits_hears_of_a_job_whose_time_was_made_shorter() {
+fn shortening_visibility_timeout_wakes_waiting_worker() {
     let dir = directory();
     let broker = open_dir(dir.path());
     send(&small_topic(&broker, "orders"), &numbered(0..1));
@@ -456,18 +461,18 @@ fn who_waits_hears_of_a_job_whose_time_was_made_shorter() {
     let mut waiting = pin!(queue.take_async());
     assert!(waiting.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
     held.extend(Duration::from_millis(1)).expect("it is held");
-    assert!(woken.times() > 0, "it would sleep for as long as the job was to be held before");
+    assert!(woken.times() > 0, "the waiter still sleeps until the old deadline");
     assert_eq!(block_on(waiting).expect("a take").deliveries(), 2);
 }
 
 #[test]
-fn dead_letters_go_on_where_their_topic_was_deleted() {
+fn deleted_dead_letter_topic_is_recreated() {
     let broker = open_on(&machine());
     let queue = with_jobs(&broker, 3);
     take(&queue).reject().expect("a dead letter");
     broker.delete_topic("dead").expect("deleted");
-    take(&queue).reject().expect("there is a place for it again");
-    assert_eq!(values(&broker.topic("dead").open().expect("made anew")), ["v1"]);
+    take(&queue).reject().expect("the topic is recreated");
+    assert_eq!(values(&broker.topic("dead").open().expect("recreated")), ["v1"]);
     broker.delete_topic("dead").expect("deleted");
     let dead = small_topic(&broker, "dead");
     take(&queue).reject().expect("a dead letter");
@@ -475,7 +480,7 @@ fn dead_letters_go_on_where_their_topic_was_deleted() {
 }
 
 #[test]
-fn tasks_take_ack_and_are_woken_on_time() {
+fn async_take_and_ack_wake_on_time() {
     let dir = directory();
     let broker = open_dir(dir.path());
     let orders = small_topic(&broker, "orders");
@@ -487,19 +492,19 @@ fn tasks_take_ack_and_are_woken_on_time() {
     block_on(async {
         let job = queue.take_async().await.expect("a take");
         assert_eq!(job.deliveries(), 1);
-        job.retry_after(Duration::from_millis(30)).expect("given back");
-        let job = queue.take_async().await.expect("nobody but time brings it");
+        job.retry_after(Duration::from_millis(30)).expect("retried");
+        let job = queue.take_async().await.expect("the delay expires");
         assert_eq!(job.deliveries(), 2);
         queue.ack_all_async([job]).await.expect("an ack");
         quick(&orders).send(Record::new(b"v1")).expect("sent");
         queue.take_async().await.expect("a take").ack_async().await.expect("an ack");
     });
-    joined("the sender", sender).expect("it is taken");
+    joined("the sender", sender).expect("sent");
     take_none(&queue);
 }
 
 #[test]
-fn the_partitions_and_topics_of_a_queue_take_turns() {
+fn queue_serves_partitions_and_topics_round_robin() {
     let broker = open_on(&machine());
     let orders = broker.topic("orders").partitions(2).create().expect("a topic");
     let returns = broker.topic("returns").create().expect("a topic");
@@ -507,7 +512,7 @@ fn the_partitions_and_topics_of_a_queue_take_turns() {
         for (topic, partition) in [(&orders, 0), (&orders, 1), (&returns, 0)] {
             let value = format!("v{number}");
             let record = Record::new(&value).partition(partition);
-            topic.producer().expect("a producer").send(record).expect("it is taken");
+            topic.producer().expect("a producer").send(record).expect("sent");
         }
     }
     let queue = broker.queue("q").topic("orders").topic("returns").build().expect("a queue");
@@ -521,7 +526,7 @@ fn the_partitions_and_topics_of_a_queue_take_turns() {
 }
 
 #[test]
-fn a_job_is_on_the_disk_before_it_is_handed_out() {
+fn job_is_fsynced_before_delivery() {
     let fs = machine();
     let broker = open_on(&fs);
     let orders = broker.topic("orders").flush_interval(None).create().expect("a topic");
@@ -531,13 +536,13 @@ fn a_job_is_on_the_disk_before_it_is_handed_out() {
     let job = take(&queue);
     assert_eq!(orders.metrics()[0].durable_end, 1);
     job.ack().expect("an ack");
-    // The power cut takes the ack back, not the job.
+    // The power cut loses the ack, but not the job.
     let broker = open_on(&fs.crash(0));
     assert_eq!(take(&mailers(&broker).build().expect("the queue opens")).offset(), 0);
 }
 
 #[test]
-fn acks_together_are_acks_and_the_late_one_is_told() {
+fn ack_all_acks_valid_jobs_and_reports_expired_one() {
     let (fs, clock) = (machine(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     let queue = with_jobs(&broker, 4);
@@ -549,15 +554,15 @@ fn acks_together_are_acks_and_the_late_one_is_told() {
     let late = queue.ack_all(jobs).expect_err("one is late");
     assert!(matches!(late, Error::DeliveryExpired { offset: 0, .. }), "{late}");
     assert_eq!(take_all(&queue), [(0, 2)]);
-    queue.ack_all([]).expect("none is as good as done");
+    queue.ack_all([]).expect("an empty list is valid");
 
     let other = broker.queue("others").topic("orders").build().expect("the queue opens");
-    let strange = queue.ack_all([take(&other)]).expect_err("another's");
+    let strange = queue.ack_all([take(&other)]).expect_err("a job of another queue");
     assert_eq!(strange.kind(), "invalid_config");
 }
 
 #[test]
-fn a_name_that_a_consumer_had_goes_on_where_that_has_committed() {
+fn queue_resumes_at_offset_committed_by_consumer() {
     let fs = machine();
     let broker = open_on(&fs);
     send(&small_topic(&broker, "orders"), &numbered(0..4));
@@ -570,7 +575,7 @@ fn a_name_that_a_consumer_had_goes_on_where_that_has_committed() {
 }
 
 #[test]
-fn a_queue_that_is_reset_begins_there_and_what_was_done_comes_again_once() {
+fn reset_queue_redelivers_from_new_offset_once() {
     let fs = machine();
     let broker = open_on(&fs);
     let queue = with_jobs(&broker, 5);
@@ -580,24 +585,28 @@ fn a_queue_that_is_reset_begins_there_and_what_was_done_comes_again_once() {
     queue.ack_all(rest).expect("acks");
     drop((late, _held));
     let reset = || broker.group("mailers").reset(Start::Offset(1), ["orders"]);
-    assert_eq!(reset().expect_err("it is read for").kind(), "group_not_empty");
+    assert_eq!(reset().expect_err("the queue is open").kind(), "group_not_empty");
     drop(queue);
-    reset().expect("nobody reads for it");
+    reset().expect("the queue is closed");
 
     let queue = mailers(&broker).build().expect("the queue opens");
     let jobs = queue.take_batch(9, Duration::ZERO).expect("a take");
     let offsets: Vec<u64> = jobs.iter().map(Delivery::offset).collect();
     assert_eq!(offsets, [1, 2, 3, 4]);
-    assert!(jobs.iter().all(|job| job.deliveries() == 1), "it begins anew");
+    assert!(jobs.iter().all(|job| job.deliveries() == 1), "delivery counts restart");
     queue.ack_all(jobs.into_iter().filter(|job| job.offset() != 3)).expect("acks");
     for fs in [fs.kill(), fs.crash(0), fs.crash(1)] {
         let broker = open_on(&fs);
-        assert_eq!(take_all(&mailers(&broker).build().expect("the queue opens")).len(), 1, "once, not each time");
+        assert_eq!(
+            take_all(&mailers(&broker).build().expect("the queue opens")).len(),
+            1,
+            "the reset is applied only once"
+        );
     }
 }
 
 #[test]
-fn a_topic_that_is_deleted_ends_its_jobs_and_those_of_others_go_on() {
+fn deleting_one_topic_leaves_jobs_of_other_topics() {
     let broker = open_on(&machine());
     let orders = small_topic(&broker, "orders");
     let returns = small_topic(&broker, "returns");
@@ -608,22 +617,22 @@ fn a_topic_that_is_deleted_ends_its_jobs_and_those_of_others_go_on() {
     let job = take(&queue);
     assert_eq!(job.topic().as_str(), "returns");
     job.ack().expect("an ack");
-    let told = queue.take(PATIENCE).expect_err("there is nothing else to say");
+    let told = queue.take(PATIENCE).expect_err("the deletion is reported once no job is left");
     assert!(matches!(told, Error::TopicDeleted { .. }), "{told}");
 }
 
 #[test]
-fn what_retention_lets_go_of_is_no_job_any_more_and_what_is_held_can_still_be_read() {
+fn deleted_records_are_skipped_and_held_job_stays_readable() {
     let broker = open_on(&machine());
     let orders = small_topic(&broker, "orders");
     let large = vec![b'x'; 9_000];
     for _ in 0..40 {
-        orders.producer().expect("a producer").send(Record::new(&large)).expect("it is taken");
+        orders.producer().expect("a producer").send(Record::new(&large)).expect("sent");
     }
     let queue = mailers(&broker).max_in_flight(2).build().expect("the queue opens");
     let job = take(&queue);
-    orders.delete_records_before(0, 30).expect("they go");
-    assert_eq!(job.record().value(), large, "it is mapped for as long");
+    orders.delete_records_before(0, 30).expect("deleted");
+    assert_eq!(job.record().value(), large, "the segment stays mapped while the job is held");
     job.ack().expect("an ack");
     let offsets: Vec<u64> = std::iter::from_fn(|| {
         let job = queue.take(Duration::ZERO).expect("a take")?;
@@ -636,7 +645,7 @@ fn what_retention_lets_go_of_is_no_job_any_more_and_what_is_held_can_still_be_re
 }
 
 #[test]
-fn a_queue_keeps_its_jobs_from_retention_before_the_first_is_done() {
+fn queue_protects_jobs_from_retention_before_first_ack() {
     let broker = open_on(&machine());
     let retention = Retention::forever().until_consumed();
     let orders = broker.topic("orders").segment_bytes(SMALL).retention(retention).create().expect("a topic");
@@ -653,7 +662,7 @@ fn a_queue_keeps_its_jobs_from_retention_before_the_first_is_done() {
 }
 
 #[test]
-fn a_queue_whose_group_was_deleted_begins_anew_and_its_letters_do_not_come_back_twice() {
+fn deleting_group_restarts_queue_but_does_not_repeat_redrive() {
     let fs = machine();
     let broker = open_on(&fs);
     let queue = with_jobs(&broker, 4);
@@ -671,7 +680,7 @@ fn a_queue_whose_group_was_deleted_begins_anew_and_its_letters_do_not_come_back_
 }
 
 #[test]
-fn counts_of_deliveries_outlive_the_process() {
+fn delivery_counts_survive_restart() {
     let (fs, clock) = (machine(), Clock::manual(NOW));
     let mut fs = fs;
     send(&small_topic(&open(&fs, &clock), "orders"), &numbered(0..1));
@@ -684,11 +693,11 @@ fn counts_of_deliveries_outlive_the_process() {
     }
     let broker = open(&fs, &clock);
     take_none(&mailers(&broker).build().expect("the queue opens"));
-    assert_eq!(values(&broker.topic("dead").open().expect("there")), ["v0"]);
+    assert_eq!(values(&broker.topic("dead").open().expect("opened")), ["v0"]);
 }
 
 #[test]
-fn a_long_history_is_written_anew_and_says_the_same() {
+fn queue_changelog_is_rewritten_without_changing_state() {
     const JOBS: usize = 12_000;
     let fs = Simulated::memory();
     let broker = open_on(&fs);
@@ -699,14 +708,14 @@ fn a_long_history_is_written_anew_and_says_the_same() {
     while let Some(job) = queue.take(Duration::ZERO).expect("a take") {
         if job.offset() % 1000 == 7 { open.push(job) } else { job.ack().expect("an ack") }
     }
-    // Two records for each job and none let go of would be 2 MB and more.
+    // Without truncation, two records per job would take more than 2 MB.
     let journal: u64 = fs
         .files()
         .iter()
         .filter(|path| is_journal(path, &orders))
         .map(|path| fs.read_file(path).map_or(0, |bytes| bytes.iter().filter(|byte| **byte != 0).count() as u64))
         .sum();
-    assert!(journal < 1_500_000, "{journal} bytes in the journal and the offsets");
+    assert!(journal < 1_500_000, "{journal} bytes in the changelog and the offsets topic");
     drop((open, queue));
     close(broker);
     let broker = open_on(&fs.kill());
@@ -715,7 +724,7 @@ fn a_long_history_is_written_anew_and_says_the_same() {
     assert_eq!(back, (0..JOBS as u64).filter(|offset| offset % 1000 == 7).collect::<Vec<_>>());
 }
 
-/// Whether a file is a segment of a topic that is not this one.
+/// Returns whether `path` is a segment of a topic other than `orders`.
 fn is_journal(path: &std::path::Path, orders: &Topic) -> bool {
     let text = path.to_string_lossy();
     text.starts_with(DATA)
@@ -725,7 +734,7 @@ fn is_journal(path: &std::path::Path, orders: &Topic) -> bool {
 }
 
 #[test]
-fn workers_that_fail_at_random_do_every_job_and_none_at_the_same_time() {
+fn randomly_failing_workers_ack_each_job_exactly_once() {
     const JOBS: usize = 2_000;
     let dir = directory();
     let broker = open_dir(dir.path());
@@ -743,12 +752,12 @@ fn workers_that_fail_at_random_do_every_job_and_none_at_the_same_time() {
                 while done.lock().expect("no panic").len() < JOBS {
                     let Some(job) = queue.take(Duration::from_millis(5)).expect("a take") else { continue };
                     let place = (job.partition(), job.offset());
-                    assert!(busy.lock().expect("no panic").insert(place), "{place:?} is with two workers");
+                    assert!(busy.lock().expect("no panic").insert(place), "{place:?} is held by two workers");
                     state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                     busy.lock().expect("no panic").remove(&place);
                     match state >> 61 {
                         0 => drop(job),
-                        1 => job.retry_after(Duration::ZERO).expect("given back"),
+                        1 => job.retry_after(Duration::ZERO).expect("retried"),
                         _ => {
                             job.ack().expect("an ack");
                             *done.lock().expect("no panic").entry(place).or_default() += 1;
@@ -766,7 +775,7 @@ fn workers_that_fail_at_random_do_every_job_and_none_at_the_same_time() {
 }
 
 #[test]
-fn a_job_outlives_its_handle_and_its_queue_is_in_use_for_as_long() {
+fn delivery_can_be_acked_after_queue_handle_is_dropped() {
     let broker = open_on(&machine());
     let queue = with_jobs(&broker, 1);
     let job = take(&queue);
@@ -778,14 +787,14 @@ fn a_job_outlives_its_handle_and_its_queue_is_in_use_for_as_long() {
 }
 
 #[test]
-fn metrics_tell_where_each_job_is_and_how_old_the_oldest() {
+fn metrics_report_job_states_and_oldest_age() {
     let (fs, clock) = (machine(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     let queue = with_jobs(&broker, 5);
     clock.advance(7 * SECOND);
     assert_eq!((queue.metrics().ready, queue.metrics().oldest_age), (5, Some(7 * SECOND)));
     let first = take(&queue);
-    take(&queue).retry_after(SECOND).expect("given back");
+    take(&queue).retry_after(SECOND).expect("retried");
     take(&queue).ack().expect("an ack");
     let metrics = queue.metrics();
     assert_eq!((metrics.ready, metrics.in_flight, metrics.delayed, metrics.done_beyond_prefix), (2, 1, 1, 1));

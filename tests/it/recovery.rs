@@ -1,5 +1,5 @@
-//! What recovery reports. The failure to guard against: synced records are cut as a torn tail, or a lost file makes
-//! offsets restart, and nobody hears of it.
+//! Recovery and its reports. These tests guard against silently truncating synced records as a torn tail, and against
+//! silently restarting offsets after a file is lost.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::support::{
     values,
 };
 
-/// A byte of the first record of a segment.
+/// Position of a byte inside the first record of a segment.
 const FIRST_RECORD: usize = 4096 + 80;
 
 fn send_synced(topic: &Topic, values: impl IntoIterator<Item = String>) {
@@ -29,10 +29,10 @@ fn alerts(broker: &Broker) -> Vec<Alert> {
 }
 
 fn contains(fs: &Simulated, path: &Path, value: &str) -> bool {
-    fs.read_file(path).expect("there").windows(value.len()).any(|bytes| bytes == value.as_bytes())
+    fs.read_file(path).expect("the file exists").windows(value.len()).any(|bytes| bytes == value.as_bytes())
 }
 
-/// Asserts that the log still ends at `end`, and that a reader is told that the first record is corrupt.
+/// Asserts that the log still ends at `end`, and that reading the first record reports corruption.
 #[track_caller]
 fn assert_first_record_is_corrupt(fs: &Simulated, end: u64) {
     let broker = open_on(fs);
@@ -46,20 +46,20 @@ fn assert_first_record_is_corrupt(fs: &Simulated, end: u64) {
 }
 
 #[test]
-fn a_flipped_bit_in_synced_records_is_corruption_once_the_writer_has_been_idle_for_a_second() {
+fn bit_flip_in_synced_records_is_corruption_after_idle_second() {
     let (fs, clock) = (machine(), Clock::manual(Timestamp(0)));
     let topic = small_topic(&builder_on(&fs).clock(clock.clone()).open().expect("a broker"), "t");
     for round in 1..=2 {
         send_synced(&topic, numbered(0..10));
         clock.advance(Duration::from_secs(1));
         let after = fs.crash(0);
-        after.corrupt(&segments(&fs, &topic)[0], |bytes| bytes[FIRST_RECORD] ^= 1).expect("there");
+        after.corrupt(&segments(&fs, &topic)[0], |bytes| bytes[FIRST_RECORD] ^= 1).expect("the file exists");
         assert_first_record_is_corrupt(&after, 10 * round);
     }
 }
 
 #[test]
-fn a_synced_append_waits_for_one_fsync_only() {
+fn synced_append_waits_for_only_one_fsync() {
     let fs = machine();
     let topic = small_topic(&open_on(&fs), "t");
     send_synced(&topic, numbered(0..1));
@@ -69,7 +69,7 @@ fn a_synced_append_waits_for_one_fsync_only() {
 }
 
 #[test]
-fn a_thread_syncs_the_control_file_of_an_idle_partition() {
+fn background_thread_syncs_control_file_of_idle_partition() {
     let fs = Simulated::memory();
     let topic = small_topic(&open_on(&fs), "t");
     let (synced, seen) = std::sync::mpsc::channel();
@@ -83,31 +83,32 @@ fn a_thread_syncs_the_control_file_of_an_idle_partition() {
 }
 
 #[test]
-fn a_flipped_bit_in_the_last_synced_record_is_corruption_right_after_a_kill() {
+fn bit_flip_in_last_synced_record_is_corruption_after_kill() {
     let fs = machine();
     let topic = small_topic(&open_on(&fs), "t");
     send_synced(&topic, numbered(0..1));
     let after = fs.kill();
-    after.corrupt(&segments(&fs, &topic)[0], |bytes| bytes[FIRST_RECORD] ^= 1).expect("there");
+    after.corrupt(&segments(&fs, &topic)[0], |bytes| bytes[FIRST_RECORD] ^= 1).expect("the file exists");
     assert_first_record_is_corrupt(&after, 1);
 }
 
 #[test]
-fn a_flipped_bit_in_unsynced_records_is_corruption_if_only_the_process_died() {
+fn bit_flip_in_unsynced_records_is_corruption_after_kill() {
     let fs = machine();
     let topic = small_topic(&open_on(&fs), "t");
     for value in numbered(0..10) {
         quick(&topic).send(Record::new(&value)).expect("sent");
     }
     let after = fs.kill();
-    after.corrupt(&segments(&fs, &topic)[0], |bytes| bytes[FIRST_RECORD] ^= 1).expect("there");
+    after.corrupt(&segments(&fs, &topic)[0], |bytes| bytes[FIRST_RECORD] ^= 1).expect("the file exists");
     let broker = open_on(&after.kill());
     let corrupt = small_topic(&broker, "t").recovery().next().expect("a partition").corrupt.clone();
     assert_eq!(alerts(&broker), [Alert::CorruptionFound { damage: corrupt[0].clone().into() }]);
     assert_first_record_is_corrupt(&after, 10);
 }
 
-/// Ten synced records whose recovery point a power cut has lost, with a flipped bit in the record at `bad`.
+/// Writes ten synced records, loses their recovery point in a power cut, and flips a bit in record `bad`. Returns the
+/// file system and the segment's path.
 fn corrupt_behind_the_recovery_point(bad: usize) -> (Simulated, PathBuf) {
     let fs = machine();
     let topic = small_topic(&open_on(&fs), "t");
@@ -118,12 +119,12 @@ fn corrupt_behind_the_recovery_point(bad: usize) -> (Simulated, PathBuf) {
         let at = bytes.windows(value.len()).position(|bytes| bytes == value.as_bytes()).expect("it was synced");
         bytes[at] ^= 1;
     };
-    after.corrupt(&segment, flip).expect("there");
+    after.corrupt(&segment, flip).expect("the file exists");
     (after, segment)
 }
 
 #[test]
-fn valid_batches_behind_a_cut_are_copied_and_every_later_listener_hears_of_it() {
+fn valid_batches_after_truncation_point_are_quarantined_with_alert() {
     let (fs, segment) = corrupt_behind_the_recovery_point(2);
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
@@ -140,10 +141,10 @@ fn valid_batches_behind_a_cut_are_copied_and_every_later_listener_hears_of_it() 
 }
 
 #[test]
-fn valid_batches_stay_in_the_partition_if_they_cannot_be_copied_and_never_come_back() {
+fn truncated_batches_are_kept_in_place_without_space_to_copy() {
     for (bad, is_disk_full) in [(0, true), (2, true), (2, false)] {
         let (fs, _) = corrupt_behind_the_recovery_point(bad);
-        // Otherwise the copy would fit, but take the space that is to be left free.
+        // If the disk is not full, the copy would fit, but it would violate `min_free_bytes`.
         fs.set_capacity(if is_disk_full { 0 } else { 1 << 30 });
         let broker = builder_on(&fs).min_free_bytes(if is_disk_full { 0 } else { 1 << 30 }).open().expect("a broker");
         let topic = small_topic(&broker, "t");
@@ -152,7 +153,7 @@ fn valid_batches_stay_in_the_partition_if_they_cannot_be_copied_and_never_come_b
         let [saved] = &**quarantined else { panic!("{quarantined:?}") };
         assert!(!saved.is_copy && contains(&fs, &saved.path, "record 9"), "{saved:?}");
 
-        // As long as the old record, so that the next old one would follow it.
+        // The new record has the length of the old one, so the next old record would follow it directly.
         fs.set_capacity(u64::MAX);
         send_synced(&topic, ["RECORD !".into()]);
         close(broker);
@@ -163,7 +164,7 @@ fn valid_batches_stay_in_the_partition_if_they_cannot_be_copied_and_never_come_b
 }
 
 #[test]
-fn a_partition_is_readable_where_a_full_disk_refuses_every_write() {
+fn partition_is_readable_when_full_disk_rejects_all_writes() {
     let (fs, _) = corrupt_behind_the_recovery_point(9);
     let broker = open_on(&fs);
     for kind in [OpKind::WriteAt, OpKind::Zero, OpKind::Allocate] {
@@ -177,7 +178,7 @@ fn a_partition_is_readable_where_a_full_disk_refuses_every_write() {
 }
 
 #[test]
-fn a_lost_page_with_the_same_boot_id_is_handled_like_a_power_cut() {
+fn lost_page_with_same_boot_id_counts_as_power_cut() {
     let fs = machine();
     let topic = small_topic(&open_on(&fs), "t");
     send_synced(&topic, numbered(0..5));
@@ -185,7 +186,7 @@ fn a_lost_page_with_the_same_boot_id_is_handled_like_a_power_cut() {
         quick(&topic).send(Record::new(&[7; 5000])).expect("sent");
     }
     let after = fs.kill();
-    after.corrupt(&segments(&fs, &topic)[0], |bytes| bytes[8192..12_288].fill(0)).expect("there");
+    after.corrupt(&segments(&fs, &topic)[0], |bytes| bytes[8192..12_288].fill(0)).expect("the file exists");
     let topic = small_topic(&open_on(&after), "t");
     let report = topic.recovery().next().expect("a partition");
     assert_eq!((report.ended, report.quarantined.len()), (Ended::MachineDied, 2), "{report:?}");
@@ -194,7 +195,7 @@ fn a_lost_page_with_the_same_boot_id_is_handled_like_a_power_cut() {
 }
 
 #[test]
-fn a_compacted_topic_is_compacted_after_a_kill_without_another_append() {
+fn compaction_resumes_after_kill_without_new_append() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic =
@@ -211,13 +212,13 @@ fn a_compacted_topic_is_compacted_after_a_kill_without_another_append() {
 
 /// Exchanges the content of two files.
 fn swap(fs: &Simulated, one: &Path, other: &Path) {
-    let mut bytes = fs.read_file(one).expect("there");
-    fs.corrupt(other, |theirs| std::mem::swap(theirs, &mut bytes)).expect("there");
-    fs.corrupt(one, |ours| *ours = bytes).expect("there");
+    let mut bytes = fs.read_file(one).expect("the file exists");
+    fs.corrupt(other, |theirs| std::mem::swap(theirs, &mut bytes)).expect("the file exists");
+    fs.corrupt(one, |ours| *ours = bytes).expect("the file exists");
 }
 
 #[test]
-fn a_partition_whose_records_are_gone_is_refused_however_the_session_ended() {
+fn partition_with_missing_records_fails_to_open() {
     let (fs, clock) = (machine(), Clock::manual(Timestamp(0)));
     let broker = builder_on(&fs).clock(clock.clone()).open().expect("a broker");
     let (topic, other) = (small_topic(&broker, "t"), small_topic(&broker, "other"));
@@ -230,13 +231,15 @@ fn a_partition_whose_records_are_gone_is_refused_however_the_session_ended() {
     close(broker);
     type Change<'a> = (&'a str, &'a dyn Fn(&Simulated));
     let changes: [Change<'_>; 7] = [
-        ("no segment", &|fs| fs.remove(segment).expect("there")),
-        ("empty segment", &|fs| fs.corrupt(segment, Vec::clear).expect("there")),
-        ("short segment", &|fs| fs.corrupt(segment, |bytes| bytes.truncate(SMALL as usize / 2)).expect("there")),
+        ("no segment", &|fs| fs.remove(segment).expect("removed")),
+        ("empty segment", &|fs| fs.corrupt(segment, Vec::clear).expect("the file exists")),
+        ("short segment", &|fs| {
+            fs.corrupt(segment, |bytes| bytes.truncate(SMALL as usize / 2)).expect("the file exists")
+        }),
         ("swapped segment", &|fs| swap(fs, segment, other_segment)),
         ("swapped directory", &|fs| ours.iter().zip([other_segment, other_control]).for_each(|(a, b)| swap(fs, a, b))),
-        ("empty directory", &|fs| ours.iter().for_each(|path| fs.remove(path).expect("there"))),
-        ("no directory", &|fs| fs.remove_dir(control.parent().expect("a directory")).expect("there")),
+        ("empty directory", &|fs| ours.iter().for_each(|path| fs.remove(path).expect("removed"))),
+        ("no directory", &|fs| fs.remove_dir(control.parent().expect("a directory")).expect("removed")),
     ];
     for (ended, fs) in [("killed", killed), ("crashed", crashed), ("closed", fs)] {
         for (what, change) in changes {
@@ -254,7 +257,7 @@ fn a_partition_whose_records_are_gone_is_refused_however_the_session_ended() {
 }
 
 #[test]
-fn a_lost_control_file_is_rebuilt_with_an_alert() {
+fn lost_control_file_is_rebuilt_with_alert() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
@@ -263,7 +266,8 @@ fn a_lost_control_file_is_rebuilt_with_an_alert() {
     close(broker);
     for is_missing in [true, false] {
         let fs = fs.kill();
-        if is_missing { fs.remove(&control) } else { fs.corrupt(&control, |bytes| bytes.truncate(50)) }.expect("there");
+        if is_missing { fs.remove(&control) } else { fs.corrupt(&control, |bytes| bytes.truncate(50)) }
+            .expect("exists");
         let broker = open_on(&fs);
         assert_eq!(values(&small_topic(&broker, "t")), numbered(0..3));
         assert!(matches!(&*alerts(&broker), [Alert::FileRebuilt { path, .. }] if *path == control));
@@ -271,7 +275,7 @@ fn a_lost_control_file_is_rebuilt_with_an_alert() {
 }
 
 #[test]
-fn a_retry_is_still_a_duplicate_after_all_producer_snapshots_were_lost() {
+fn retry_stays_duplicate_after_losing_all_producer_snapshots() {
     let is_new = |topic: &Topic| {
         let mut producer = topic.producer_builder().build_idempotent("loader").expect("a producer");
         producer.send(1, Record::new("once")).expect("sent").is_new()
@@ -283,7 +287,7 @@ fn a_retry_is_still_a_duplicate_after_all_producer_snapshots_were_lost() {
     let killed = fs.kill();
     close(broker);
     for fs in [killed, fs.kill()] {
-        files(&fs, &topic, ".producers").iter().for_each(|path| fs.remove(path).expect("there"));
+        files(&fs, &topic, ".producers").iter().for_each(|path| fs.remove(path).expect("removed"));
         let broker = open_on(&fs);
         assert!(!is_new(&small_topic(&broker, "t")));
         assert!(matches!(&*alerts(&broker), [Alert::FileRebuilt { .. }]));
@@ -293,7 +297,7 @@ fn a_retry_is_still_a_duplicate_after_all_producer_snapshots_were_lost() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn recovery_and_its_copy_allocate_nothing_for_the_holes_of_a_segment() {
+fn recovery_and_quarantine_keep_segment_files_sparse() {
     use headwater::fs::Disk;
 
     let dir = crate::support::directory();
@@ -305,11 +309,11 @@ fn recovery_and_its_copy_allocate_nothing_for_the_holes_of_a_segment() {
     let segment = dir.path().join("topics").join(format!("{}-0/{:020}.log", topic.id(), 0));
     drop((topic, broker));
     Disk.open(&segment).and_then(|file| file.write_at(&[0; 4096], 12_288)).expect("a page is lost");
-    let before = Disk.allocated(&segment).expect("there");
+    let before = Disk.allocated(&segment).expect("the file exists");
     let topic = Broker::open(dir.path()).and_then(|broker| broker.topic("t").open()).expect("it opens");
     let report = topic.recovery().next().expect("a partition");
     assert_eq!((report.ended, report.end_offset), (Ended::MachineDied, 1));
     // The file system may take a block for its own bookkeeping.
-    assert!(Disk.allocated(&segment).expect("there") <= before + 8192);
+    assert!(Disk.allocated(&segment).expect("the file exists") <= before + 8192);
     assert!(Disk.allocated(&report.quarantined[0].path).expect("a copy") < 1 << 20);
 }

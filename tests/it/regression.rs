@@ -1,5 +1,5 @@
-//! Faults that were there once, each as it was found. What fails here in the field: acked records are gone after a
-//! power cut or a repair, records that nobody sent come back, and a stranger's waker stops a producer for ever.
+//! Regression tests, each reproducing a past bug: acked records lost in a power cut or a repair, truncated records that
+//! reappear, and a user's waker that blocks a producer forever.
 
 use std::fs;
 use std::future::Future;
@@ -18,19 +18,19 @@ use crate::support::{
     segments, small_topic, until, values,
 };
 
-/// A waker that does what it was given, once.
+/// A waker that runs a closure the first time that it is woken.
 struct Acting(Mutex<Option<Box<dyn FnOnce() + Send>>>);
 
 impl Wake for Acting {
     fn wake(self: Arc<Self>) {
-        let act = self.0.lock().expect("nobody panics under it").take();
+        let act = self.0.lock().expect("not poisoned").take();
         if let Some(act) = act {
             act();
         }
     }
 }
 
-/// Polls a consumer that has nothing to read yet with a waker that acts, and works while it waits.
+/// Registers a waker that runs `act` on a consumer with nothing to read. Then runs `work` while that poll is pending.
 fn while_waiting<R>(consumer: &mut Consumer, act: impl FnOnce() + Send + 'static, work: impl FnOnce() -> R) -> R {
     let waker = Waker::from(Arc::new(Acting(Mutex::new(Some(Box::new(act))))));
     let mut poll = pin!(consumer.poll_async());
@@ -38,17 +38,17 @@ fn while_waiting<R>(consumer: &mut Consumer, act: impl FnOnce() + Send + 'static
     work()
 }
 
-// ── Strangers' wakers ──
+// ── User-supplied wakers ──
 
 #[test]
-fn a_waker_that_panics_does_not_fail_the_send_that_woke_it() {
+fn panicking_waker_does_not_fail_the_send() {
     let sending = thread::spawn(|| {
         let broker = Broker::in_memory().expect("a broker");
         let topic = broker.topic("t").create().expect("a topic");
         let mut producer = quick(&topic);
         let sent = while_waiting(
             &mut reader(&topic),
-            || panic!("a waker that was to panic"),
+            || panic!("deliberate panic in a waker"),
             || producer.send(Record::new("v0")),
         );
         assert_eq!(sent.expect("sent").offset, 0);
@@ -58,7 +58,7 @@ fn a_waker_that_panics_does_not_fail_the_send_that_woke_it() {
 }
 
 #[test]
-fn a_waker_may_send_to_the_partition_that_woke_it() {
+fn waker_can_send_to_the_partition_that_woke_it() {
     let sending = thread::spawn(|| {
         let broker = Broker::in_memory().expect("a broker");
         let topic = broker.topic("t").create().expect("a topic");
@@ -71,7 +71,7 @@ fn a_waker_may_send_to_the_partition_that_woke_it() {
 }
 
 #[test]
-fn a_waker_that_panics_in_the_linger_thread_holds_up_no_later_record() {
+fn waker_panic_in_linger_thread_does_not_block_later_records() {
     let sending = thread::spawn(|| {
         let broker = Broker::in_memory().expect("a broker");
         let topic = broker.topic("t").create().expect("a topic");
@@ -81,14 +81,15 @@ fn a_waker_that_panics_in_the_linger_thread_holds_up_no_later_record() {
         let was_woken = Arc::new(AtomicBool::new(false));
         let mut consumer = reader(&topic);
         let mut count = 0;
-        // The reader comes after the record, so that only the linger thread has news for it; once more if it is late.
+        // Polls after the send, so that only the linger thread can wake the consumer. Retries if the poll comes too
+        // late.
         while !was_woken.load(Ordering::SeqCst) {
-            drop(producer.send_nowait(Record::new("v")).expect("taken"));
+            drop(producer.send_nowait(Record::new("v")).expect("accepted"));
             count += 1;
             let theirs = Arc::clone(&was_woken);
             let panicking: Box<dyn FnOnce() + Send> = Box::new(move || {
                 theirs.store(true, Ordering::SeqCst);
-                panic!("a waker that was to panic");
+                panic!("deliberate panic in a waker");
             });
             let waker = Waker::from(Arc::new(Acting(Mutex::new(Some(panicking)))));
             let mut poll = pin!(consumer.poll_async());
@@ -96,9 +97,9 @@ fn a_waker_that_panics_in_the_linger_thread_holds_up_no_later_record() {
                 until("the linger thread wakes the reader", || was_woken.load(Ordering::SeqCst));
             }
         }
-        // Each by the linger thread, since nobody asks for them.
+        // No caller waits for these records, so the linger thread must send them.
         for appended in count + 1..count + 4 {
-            drop(producer.send_nowait(Record::new("v")).expect("taken"));
+            drop(producer.send_nowait(Record::new("v")).expect("accepted"));
             until("the linger passes", || topic.metrics()[0].records_appended == appended);
         }
     });
@@ -106,11 +107,11 @@ fn a_waker_that_panics_in_the_linger_thread_holds_up_no_later_record() {
 }
 
 #[test]
-fn a_producer_that_is_dropped_sends_what_it_holds_also_while_a_ticket_is_out() {
+fn dropping_producer_flushes_while_send_future_is_alive() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
     let mut producer = patient(&topic, Acks::Appended);
-    let ticket = producer.send_nowait(Record::new("v0")).expect("taken");
+    let ticket = producer.send_nowait(Record::new("v0")).expect("accepted");
     drop(producer);
     assert_eq!(values(&topic), numbered(0..1), "dropping the producer appended nothing");
     assert_eq!(ticket.wait().expect("appended"), 0);
@@ -119,7 +120,7 @@ fn a_producer_that_is_dropped_sends_what_it_holds_also_while_a_ticket_is_out() {
 // ── Power cuts ──
 
 #[test]
-fn what_is_acked_behind_damage_that_was_passed_over_is_there_after_a_power_cut() {
+fn record_acked_after_skipped_corruption_survives_power_cut() {
     for closes in [false, true] {
         let open = |fs: &Simulated| builder_on(fs).on_damage(OnDamage::Skip).open().expect("the broker opens");
         let fs = machine();
@@ -129,16 +130,16 @@ fn what_is_acked_behind_damage_that_was_passed_over_is_there_after_a_power_cut()
         for number in 0..5_u8 {
             producer.send(Record::new(&[b'a' + number; 100])).expect("acked as synced");
         }
-        // One bit in the last segment, behind its last index entry.
+        // Flips one bit in the last segment, after its last index entry.
         let after = fs.kill();
         let damage = |bytes: &mut Vec<u8>| {
             let third = bytes.windows(100).position(|window| window == [b'c'; 100]).expect("the third value");
             bytes[third + 50] ^= 1;
         };
-        after.corrupt(&segments(&fs, &topic)[0], damage).expect("there");
+        after.corrupt(&segments(&fs, &topic)[0], damage).expect("the file exists");
 
         let broker = open(&after);
-        let topic = broker.topic("t").open().expect("the damage is passed over");
+        let topic = broker.topic("t").open().expect("the corruption is skipped");
         let sent =
             topic.producer().expect("a producer").send(Record::new("behind the damage")).expect("acked as synced");
         assert_eq!(sent.offset, 5, "closes: {closes}");
@@ -148,16 +149,16 @@ fn what_is_acked_behind_damage_that_was_passed_over_is_there_after_a_power_cut()
         }
 
         let broker = open(&after.crash(0));
-        let topic = broker.topic("t").open().expect("the damage is passed over");
+        let topic = broker.topic("t").open().expect("the corruption is skipped");
         let expected: Vec<_> = [b'a', b'b', b'd', b'e'].map(|letter| char::from(letter).to_string().repeat(100)).into();
         let mut left = values(&topic);
-        assert_eq!(left.pop().as_deref(), Some("behind the damage"), "closes: {closes}: gone, though it was acked");
+        assert_eq!(left.pop().as_deref(), Some("behind the damage"), "closes: {closes}: an acked record is lost");
         assert_eq!(left, expected, "closes: {closes}");
     }
 }
 
 #[test]
-fn a_new_data_directory_is_there_after_a_power_cut_however_deep_and_however_named() {
+fn new_nested_or_relative_data_directory_survives_power_cut() {
     for dir in ["/a/b/c", "c", "a/b"] {
         let open = |fs: &Simulated| builder_on(fs).data_dir(dir).open().expect("the broker opens");
         let fs = machine();
@@ -165,13 +166,13 @@ fn a_new_data_directory_is_there_after_a_power_cut_however_deep_and_however_name
         let topic = broker.topic("t").create().expect("a topic");
         topic.producer().expect("a producer").send(Record::new("v0")).expect("acked as synced");
         let after = fs.crash(0);
-        assert!(!after.files().is_empty(), "{dir}: nothing is left of what was acked");
+        assert!(!after.files().is_empty(), "{dir}: the acked record is lost");
         let broker = open(&after);
         assert_eq!(values(&broker.topic("t").open().expect("a topic")), numbered(0..1), "{dir}");
     }
 }
 
-/// Sends `count` records that bear `name`, and notes them behind what was there.
+/// Sends `count` records whose values start with `name`, and appends the values to `there`.
 fn extend(topic: &Topic, acks: Acks, name: &str, count: u64, there: &mut Vec<String>) {
     let builder = topic.producer_builder().acks(acks).linger(Duration::ZERO);
     let mut producer = builder.build().expect("a producer");
@@ -182,10 +183,10 @@ fn extend(topic: &Topic, acks: Acks, name: &str, count: u64, there: &mut Vec<Str
     }
 }
 
-/// A session that dies at each operation of its first append; the next one takes over, appends without a sync and
-/// loses its power; what the one after it finds and adds must then stay as it is, whatever comes next.
+/// Kills a session at each operation of its first append. The next session appends without an fsync and loses power.
+/// The records that the third session recovers and adds must then survive a further kill or power cut unchanged.
 #[test]
-fn a_session_killed_while_it_marked_the_log_open_brings_nothing_back() {
+fn kill_while_marking_log_open_resurrects_no_record() {
     let open = |fs: &Simulated, what: &str| {
         let broker = open_on(fs);
         let topic = broker.topic("t").open().unwrap_or_else(|error| panic!("{what}: {error}"));
@@ -213,7 +214,7 @@ fn a_session_killed_while_it_marked_the_log_open_brings_nothing_back() {
                 let fs = fs.crash(power_cut);
                 let (_broker, topic) = open(&fs, &what);
                 let mut there = values(&topic);
-                assert!(sent.starts_with(&there), "{what}: of {sent:?} it left {there:?}");
+                assert!(sent.starts_with(&there), "{what}: sent {sent:?}, recovered {there:?}");
                 extend(&topic, Acks::Synced, "synced", 1 + power_cut % 9, &mut there);
 
                 for (how, fs) in [("kill", fs.kill()), ("power cut", fs.crash(power_cut + 1))] {
@@ -226,23 +227,23 @@ fn a_session_killed_while_it_marked_the_log_open_brings_nothing_back() {
     }
 }
 
-/// What a process leaves that dies at an operation of its first append, for each of them.
+/// Returns the file system state after a kill at each operation of a session's first append.
 fn killed_in_first_append(fs: &Simulated) -> Vec<Simulated> {
     let fs = fs.kill();
     let broker = open_on(&fs);
     let topic = broker.topic("t").open().expect("a topic");
     let killed: Arc<Mutex<Vec<Simulated>>> = Arc::default();
     let theirs = Arc::clone(&killed);
-    fs.on_operation(move |fs, _| theirs.lock().expect("nobody panics under it").push(fs.kill()));
+    fs.on_operation(move |fs, _| theirs.lock().expect("not poisoned").push(fs.kill()));
     extend(&topic, Acks::Appended, "killed", 1, &mut Vec::new());
     fs.on_operation(|_, _| {});
-    std::mem::take(&mut *killed.lock().expect("nobody panics under it"))
+    std::mem::take(&mut *killed.lock().expect("not poisoned"))
 }
 
-// ── Repairs that lose ──
+// ── Repairs that could lose data ──
 
 #[test]
-fn a_topic_whose_files_are_gone_is_damaged_and_not_a_new_one() {
+fn topic_with_missing_files_is_corrupt_not_new() {
     for what in ["the directory", "the files"] {
         let data = directory();
         let broker = open_dir(data.path());
@@ -257,13 +258,13 @@ fn a_topic_whose_files_are_gone_is_damaged_and_not_a_new_one() {
         }
         let broker = open_dir(data.path());
         let refusal = broker.topic("t").open().map(|topic| topic.recovery().cloned().collect::<Vec<_>>());
-        let refusal = refusal.expect_err("acked records are gone, and nothing was said");
+        let refusal = refusal.expect_err("the loss of acked records is reported");
         assert!(refusal.is_damaged(), "without {what}: {refusal}");
     }
 }
 
 #[test]
-fn a_hole_larger_than_a_quarter_of_the_segment_is_no_torn_tail_while_the_machine_runs_on() {
+fn large_hole_after_process_kill_is_not_a_torn_tail() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
@@ -274,18 +275,18 @@ fn a_hole_larger_than_a_quarter_of_the_segment_is_no_torn_tail_while_the_machine
     }
     let segment = segments(&fs, &topic).remove(0);
     let after = fs.kill();
-    after.corrupt(&segment, |bytes| bytes[12_288..12_288 + 20_480].fill(0)).expect("there");
+    after.corrupt(&segment, |bytes| bytes[12_288..12_288 + 20_480].fill(0)).expect("the file exists");
 
     {
-        let topic = open_on(&after).topic("t").open().expect("the recovery point says where the log ends");
+        let topic = open_on(&after).topic("t").open().expect("the recovery point gives the log end");
         assert_eq!(topic.offsets(0).expect("partition 0"), 0..40, "acked records were cut");
         let mut consumer = crate::support::reader(&topic);
-        let refusal = (0..2).find_map(|_| consumer.poll(Duration::ZERO).err()).expect("nothing was said");
+        let refusal = (0..2).find_map(|_| consumer.poll(Duration::ZERO).err()).expect("the corruption is reported");
         assert!(refusal.is_damaged(), "{refusal}");
     }
     let broker = builder_on(&after).on_damage(OnDamage::Skip).open().expect("the broker opens");
-    let topic = broker.topic("t").open().expect("the damage is passed over");
+    let topic = broker.topic("t").open().expect("the corruption is skipped");
     let left = values(&topic);
-    assert_eq!(left.last(), Some(&value(39)), "what lies behind the hole was whole");
+    assert_eq!(left.last(), Some(&value(39)), "the records after the hole are intact");
     assert!((15..40).contains(&left.len()), "{} of 40 records are left", left.len());
 }

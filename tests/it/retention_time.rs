@@ -27,14 +27,14 @@ fn send_at(topic: &Topic, timestamp: i64) {
     topic.producer().expect("a producer").send(Record::new("v").timestamp(Timestamp(timestamp))).expect("sent");
 }
 
-/// Runs a pass and returns how many records are left.
+/// Runs housekeeping and returns the number of records left.
 fn left(broker: &Broker) -> usize {
-    broker.housekeep().expect("kept");
+    broker.housekeep().expect("housekeeping succeeds");
     values(&kept_for_a_day(broker)).len()
 }
 
 #[test]
-fn records_without_a_usable_timestamp_age_from_their_append_also_across_restarts() {
+fn records_without_usable_timestamp_age_from_append_across_restarts() {
     for (timestamp, restarts) in UNUSABLE.into_iter().flat_map(|timestamp| [(timestamp, false), (timestamp, true)]) {
         let (fs, clock) = (machine(), Clock::manual(START));
         let pass = |broker: Broker, time| {
@@ -60,7 +60,7 @@ fn records_without_a_usable_timestamp_age_from_their_append_also_across_restarts
 }
 
 #[test]
-fn a_record_without_a_timestamp_does_not_expire_with_an_old_one_in_its_batch() {
+fn record_without_timestamp_outlives_old_record_in_its_batch() {
     let clock = Clock::manual(START);
     let broker = open(&machine(), &clock);
     let records = [1, -1].map(|timestamp| Record::new("v").timestamp(Timestamp(timestamp)));
@@ -74,7 +74,7 @@ fn a_record_without_a_timestamp_does_not_expire_with_an_old_one_in_its_batch() {
 }
 
 #[test]
-fn an_append_time_lost_in_a_crash_is_replaced_by_the_next_start_once() {
+fn append_time_lost_in_crash_is_replaced_once_at_restart() {
     for timestamp in UNUSABLE {
         let (fs, clock) = (machine(), Clock::manual(START));
         let broker = open(&fs, &clock);
@@ -89,9 +89,9 @@ fn an_append_time_lost_in_a_crash_is_replaced_by_the_next_start_once() {
     }
 }
 
-/// F-14. The checksum is from Python's `zlib.crc32`.
+/// Format rule F-14. The checksum is from Python's `zlib.crc32`.
 #[test]
-fn the_file_of_append_times_has_its_documented_bytes_and_a_corrupt_one_deletes_nothing_early() {
+fn append_times_file_matches_format_and_corruption_deletes_nothing() {
     let (fs, clock) = (machine(), Clock::manual(START));
     let broker = open(&fs, &clock);
     let topic = kept_for_a_day(&broker);
@@ -101,13 +101,13 @@ fn the_file_of_append_times_has_its_documented_bytes_and_a_corrupt_one_deletes_n
     close(broker);
     let path = files(&fs, &topic, "append-times").remove(0);
     let golden = "headwater append-times 1\n0 2 1700000000000 1700000000001\ncrc32 9e857ecb\n";
-    assert_eq!(fs.read_file(&path).expect("there"), golden.as_bytes());
-    fs.corrupt(&path, |bytes| bytes[43] = b'0').expect("there");
+    assert_eq!(fs.read_file(&path).expect("the file exists"), golden.as_bytes());
+    fs.corrupt(&path, |bytes| bytes[43] = b'0').expect("the file exists");
     assert_eq!(left(&open(&fs, &clock)), 2);
 }
 
 #[test]
-fn a_future_timestamp_within_the_topics_limit_decides_the_age() {
+fn allowed_future_timestamp_determines_age() {
     let clock = Clock::manual(START);
     let broker = open(&machine(), &clock);
     let topic = kept_for_a_day(&broker);
@@ -120,13 +120,13 @@ fn a_future_timestamp_within_the_topics_limit_decides_the_age() {
 }
 
 #[test]
-fn segments_without_timestamps_roll_by_the_time_of_their_first_append() {
+fn segments_without_timestamps_roll_by_first_append_time() {
     let (fs, clock) = (machine(), Clock::manual(START));
     let broker = open(&fs, &clock);
-    send_at(&broker.topic("t").segment_bytes(SMALL).segment_age(HOUR).create().expect("new"), -1);
+    send_at(&broker.topic("t").segment_bytes(SMALL).segment_age(HOUR).create().expect("created"), -1);
     close(broker);
     clock.advance(HOUR - MOMENT);
-    let topic = open(&fs, &clock).topic("t").open().expect("there");
+    let topic = open(&fs, &clock).topic("t").open().expect("opened");
     for count in [1, 2] {
         send_at(&topic, -1);
         assert_eq!(segments(&fs, &topic).len(), count);
@@ -135,11 +135,12 @@ fn segments_without_timestamps_roll_by_the_time_of_their_first_append() {
 }
 
 #[test]
-fn the_budget_orders_segments_without_timestamps_by_their_append() {
+fn budget_orders_segments_without_timestamps_by_append_time() {
     let clock = Clock::manual(START);
     let broker = builder_on(&machine()).clock(clock.clone()).disk_budget(7 * SMALL).open().expect("a broker");
     let [old, new] = [("old", START), ("new", Timestamp(-1))].map(|(name, timestamp)| {
-        let topic = broker.topic(name).segment_bytes(SMALL).retention(Retention::bytes(1 << 40)).create().expect("new");
+        let topic =
+            broker.topic(name).segment_bytes(SMALL).retention(Retention::bytes(1 << 40)).create().expect("created");
         let mut producer = topic.producer().expect("a producer");
         for _ in 0..3 {
             producer.send(Record::new(&[0; 50_000]).timestamp(timestamp)).expect("sent");
@@ -147,22 +148,22 @@ fn the_budget_orders_segments_without_timestamps_by_their_append() {
         clock.advance(HOUR);
         topic
     });
-    broker.housekeep().expect("kept");
-    assert_eq!([old, new].map(|topic| topic.offsets(0).expect("there").start), [1, 0]);
+    broker.housekeep().expect("housekeeping succeeds");
+    assert_eq!([old, new].map(|topic| topic.offsets(0).expect("the partition exists").start), [1, 0]);
 }
 
 /// The limits are inclusive and -1 is exempt, as in Kafka's `LogValidator`.
 #[test]
 fn every_producer_enforces_the_timestamp_limits() {
     let broker = open(&machine(), &Clock::manual(START));
-    let topic = broker.topic("t").segment_bytes(SMALL).timestamp_after_max(MOMENT).create().expect("new");
+    let topic = broker.topic("t").segment_bytes(SMALL).timestamp_after_max(MOMENT).create().expect("created");
     topic.alter(|config| config.timestamp_difference_max = Some(2 * MOMENT)).expect("altered");
     let mut producer = topic.producer().expect("a producer");
     let mut idempotent = topic.producer_builder().build_idempotent("loader").expect("a producer");
     let cases = [(START.0 - 2, true), (START.0 + 1, true), (-1, true), (START.0 - 3, false), (START.0 + 2, false)];
     for (number, (timestamp, is_allowed)) in (0..).zip(cases.into_iter().chain([(i64::MIN, false)])) {
         let record = || Record::new("v").timestamp(Timestamp(timestamp));
-        let end = topic.offsets(0).expect("there").end;
+        let end = topic.offsets(0).expect("the partition exists").end;
         let errors = [
             producer.send_if_next_offset(0, end, record()).err().map(|refused| *refused.error),
             producer.send(record()).err().map(|refused| *refused.error),
@@ -174,33 +175,34 @@ fn every_producer_enforces_the_timestamp_limits() {
             let expected = (!is_allowed).then_some("invalid_timestamp");
             assert_eq!(error.as_ref().map(Error::kind), expected, "{timestamp}");
         }
-        assert_eq!(topic.offsets(0).expect("there").end > end, is_allowed);
+        assert_eq!(topic.offsets(0).expect("the partition exists").end > end, is_allowed);
     }
 }
 
 #[test]
-fn the_active_segment_of_a_compacted_topic_is_rolled_at_the_maximum_lag() {
+fn active_segment_rolls_at_max_compaction_lag() {
     let clock = Clock::manual(START);
     let broker = open(&machine(), &clock);
     for (name, policy) in [("compacted", CleanupPolicy::Compact), ("other", CleanupPolicy::Delete)] {
         let topic = broker.topic(name).segment_bytes(SMALL).cleanup_policy(policy).retention(Retention::bytes(1 << 40));
-        let mut producer = topic.max_compaction_lag(HOUR).create().expect("new").producer().expect("a producer");
+        let mut producer = topic.max_compaction_lag(HOUR).create().expect("created").producer().expect("a producer");
         producer.send_batch(&[Record::new("private").key("ann"), Record::new("public").key("ann")]).expect("sent");
     }
     clock.advance(HOUR - MOMENT);
-    assert_eq!(broker.housekeep().expect("kept").segments_rolled, 0);
+    assert_eq!(broker.housekeep().expect("housekeeping succeeds").segments_rolled, 0);
     clock.advance(MOMENT);
-    assert_eq!(broker.housekeep().expect("kept").segments_rolled, 1);
-    assert_eq!(values(&broker.topic("compacted").open().expect("there")), ["public"]);
+    assert_eq!(broker.housekeep().expect("housekeeping succeeds").segments_rolled, 1);
+    assert_eq!(values(&broker.topic("compacted").open().expect("opened")), ["public"]);
 }
 
 #[test]
-fn a_short_compaction_lag_is_met_before_the_housekeeping_interval_ends() {
+fn short_compaction_lag_is_met_before_housekeeping_interval() {
     let (dir, clock) = (directory(), Clock::manual(START));
     // The interval is longer than the test waits.
     let builder = Broker::builder().data_dir(dir.path()).housekeeping_interval(Duration::from_secs(61));
     let broker = builder.clock(clock.clone()).open().expect("a broker");
-    let topic = broker.topic("t").segment_bytes(SMALL).cleanup_policy(CleanupPolicy::Compact).create().expect("new");
+    let topic =
+        broker.topic("t").segment_bytes(SMALL).cleanup_policy(CleanupPolicy::Compact).create().expect("created");
     let records = [Record::new("private").key("ann"), Record::new("public").key("ann")];
     topic.producer().expect("a producer").send_batch(&records).expect("sent");
     topic.alter(|config| config.max_compaction_lag = Some(MOMENT)).expect("altered");
@@ -209,12 +211,12 @@ fn a_short_compaction_lag_is_met_before_the_housekeeping_interval_ends() {
 }
 
 #[test]
-fn after_a_restart_a_pass_serves_topics_and_offsets_that_nobody_has_opened() {
+fn housekeeping_after_restart_covers_unopened_topics_and_offsets() {
     let (fs, clock) = (machine(), Clock::manual(START));
     let broker = open(&fs, &clock);
     send_at(&kept_for_a_day(&broker), START.0);
     let keyed =
-        broker.topic("keyed").segment_bytes(SMALL).cleanup_policy(CleanupPolicy::Compact).create().expect("new");
+        broker.topic("keyed").segment_bytes(SMALL).cleanup_policy(CleanupPolicy::Compact).create().expect("created");
     keyed
         .producer()
         .expect("a producer")
@@ -225,7 +227,7 @@ fn after_a_restart_a_pass_serves_topics_and_offsets_that_nobody_has_opened() {
     drop(consumer);
     close(broker);
     clock.advance(30 * DAY);
-    let kept = open(&fs, &clock).housekeep().expect("kept");
+    let kept = open(&fs, &clock).housekeep().expect("housekeeping succeeds");
     assert_eq!((kept.segments_deleted, kept.records_compacted, kept.offsets_expired), (1, 1, 1));
 }
 
@@ -245,16 +247,16 @@ fn after_a_restart_retention_resumes_without_any_call() {
 }
 
 #[test]
-fn append_times_of_a_compacted_topic_do_not_grow_with_its_age() {
+fn append_times_of_compacted_topic_stay_bounded() {
     let (fs, clock) = (machine(), Clock::manual(START));
     let broker = open(&fs, &clock);
     let topic = broker.topic("keyed").segment_bytes(SMALL).segment_age(HOUR).cleanup_policy(CleanupPolicy::Compact);
-    let topic = topic.create().expect("new");
+    let topic = topic.create().expect("created");
     for _ in 0..30 {
         let record = Record::new("v").key("k").timestamp(Timestamp(-1));
         topic.producer().expect("a producer").send(record).expect("sent");
         clock.advance(2 * HOUR);
-        broker.housekeep().expect("kept");
+        broker.housekeep().expect("housekeeping succeeds");
     }
     let file = fs.read_file(&files(&fs, &topic, "append-times")[0]).expect("saved");
     let entries = file.iter().filter(|byte| **byte == b'\n').count() - 2;
@@ -262,12 +264,12 @@ fn append_times_of_a_compacted_topic_do_not_grow_with_its_age() {
 }
 
 #[test]
-fn opening_topics_for_housekeeping_leaves_descriptors_to_the_program() {
+fn housekeeping_leaves_file_descriptors_for_the_application() {
     let (fs, clock) = (machine(), Clock::manual(START));
     let broker = open(&fs, &clock);
     for number in 0..40 {
         let topic = broker.topic(&format!("t{number}")).segment_bytes(SMALL).retention(Retention::forever().age(DAY));
-        send_at(&topic.create().expect("new"), START.0);
+        send_at(&topic.create().expect("created"), START.0);
     }
     close(broker);
     fs.set_descriptor_limit(64);

@@ -1,5 +1,5 @@
-//! A log of many segments. What fails here in the field: opening takes longer with every day, a record cannot be found
-//! any more because of a file that is only there to find it sooner, files pile up.
+//! Logs with many segments. These tests guard against an open time that grows with the log, records that become
+//! unreachable because of a bad index, and files that accumulate.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -29,14 +29,15 @@ fn fill(topic: &Topic, numbers: std::ops::Range<u64>) {
     }
 }
 
-/// Begins at every offset and at every time, and reads on for a little.
+/// Starts a consumer at every third offset, by offset and by timestamp, and checks the first record. `indexes`
+/// describes the case in failure messages.
 #[track_caller]
 fn every_offset_is_found(topic: &Topic, count: u64, indexes: &str) {
     for offset in (0..count).step_by(3) {
         for start in [Start::Offset(offset), Start::Timestamp(Timestamp(offset as i64 * 10 - 3))] {
             let mut consumer = topic.consumer(start).max_poll_records(2).build().expect("a consumer");
             let batch = consumer.poll(Duration::ZERO).expect("a poll").expect("records");
-            let first = batch.iter().next().expect("one");
+            let first = batch.iter().next().expect("a record");
             assert_eq!(
                 (first.offset(), first.value()),
                 (offset, value(offset).as_bytes()),
@@ -47,7 +48,7 @@ fn every_offset_is_found(topic: &Topic, count: u64, indexes: &str) {
 }
 
 #[test]
-fn segments_are_named_by_their_first_offset_have_the_size_they_were_given_and_follow_each_other() {
+fn segments_are_contiguous_sized_and_named_by_base_offset() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
@@ -58,16 +59,16 @@ fn segments_are_named_by_their_first_offset_have_the_size_they_were_given_and_fo
     let bases: Vec<u64> = found.iter().map(base).collect();
     assert_eq!(bases[0], 0);
     for (path, base) in found.iter().zip(&bases) {
-        assert_eq!(fs.read_file(path).expect("there").len() as u64, SMALL);
+        assert_eq!(fs.read_file(path).expect("the file exists").len() as u64, SMALL);
         let mut consumer = topic.consumer(Start::Offset(*base)).build().expect("a consumer");
         assert_eq!(drain(&mut consumer).first().map(|record| record.offset), Some(*base));
     }
-    assert_eq!(values(&topic), (0..1_000).map(value).collect::<Vec<_>>(), "across the seams");
+    assert_eq!(values(&topic), (0..1_000).map(value).collect::<Vec<_>>(), "across segment boundaries");
     every_offset_is_found(&topic, 1_000, "as written");
 }
 
 #[test]
-fn every_record_is_found_whatever_became_of_the_indexes() {
+fn records_are_found_with_missing_or_corrupt_indexes() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
@@ -79,7 +80,7 @@ fn every_record_is_found_whatever_became_of_the_indexes() {
     type Change<'a> = (&'a str, Box<dyn Fn(&Simulated)>);
     let corrupt = |change: fn(&mut Vec<u8>)| {
         let indexes = indexes.clone();
-        move |fs: &Simulated| indexes.iter().for_each(|path| fs.corrupt(path, change).expect("there"))
+        move |fs: &Simulated| indexes.iter().for_each(|path| fs.corrupt(path, change).expect("the file exists"))
     };
     let others = indexes.clone();
     let gone = indexes.clone();
@@ -88,7 +89,7 @@ fn every_record_is_found_whatever_became_of_the_indexes() {
         ("untouched", Box::new(|_| ())),
         (
             "missing",
-            Box::new(move |fs| gone.iter().for_each(|path| headwater::fs::Fs::remove(fs, path).expect("there"))),
+            Box::new(move |fs| gone.iter().for_each(|path| headwater::fs::Fs::remove(fs, path).expect("removed"))),
         ),
         ("empty", Box::new(corrupt(Vec::clear))),
         ("cut", Box::new(corrupt(|bytes| bytes.truncate(bytes.len() / 2)))),
@@ -100,11 +101,11 @@ fn every_record_is_found_whatever_became_of_the_indexes() {
         (
             "another segment's",
             Box::new(move |fs| {
-                let foreign = fs.read_file(&others[1]).expect("there");
-                fs.corrupt(&others[0], |bytes| bytes.clone_from(&foreign)).expect("there");
+                let foreign = fs.read_file(&others[1]).expect("the file exists");
+                fs.corrupt(&others[0], |bytes| bytes.clone_from(&foreign)).expect("the file exists");
             }),
         ),
-        ("forged with a checksum that holds", Box::new(move |fs| forged.iter().for_each(|(i, s)| forge(fs, i, s)))),
+        ("forged with a valid checksum", Box::new(move |fs| forged.iter().for_each(|(i, s)| forge(fs, i, s)))),
     ];
     for (what, change) in changes {
         let after = fs.kill();
@@ -116,9 +117,9 @@ fn every_record_is_found_whatever_became_of_the_indexes() {
     }
 }
 
-/// Has every entry of an index but the first point 8 bytes too far, with a checksum that holds.
+/// Moves every index entry except the first 8 bytes forward, and recomputes the checksum.
 fn forge(fs: &Simulated, index: &PathBuf, segment: &PathBuf) {
-    let generation = fs.read_file(segment).expect("there")[16..24].to_vec();
+    let generation = fs.read_file(segment).expect("the file exists")[16..24].to_vec();
     fs.corrupt(index, |bytes| {
         for entry in bytes[24..].chunks_exact_mut(24).skip(1) {
             let position = u64::from_le_bytes(entry[8..16].try_into().expect("8 bytes"));
@@ -127,11 +128,11 @@ fn forge(fs: &Simulated, index: &PathBuf, segment: &PathBuf) {
         let crc = crc32fast::hash(&[&generation[..], &bytes[16..]].concat());
         bytes[12..16].copy_from_slice(&crc.to_le_bytes());
     })
-    .expect("there");
+    .expect("the file exists");
 }
 
 #[test]
-fn a_record_far_back_is_found_without_reading_what_lies_before_it() {
+fn indexed_lookup_reads_nothing_before_the_record() {
     let (fs, place) = (machine(), 900);
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
@@ -139,25 +140,25 @@ fn a_record_far_back_is_found_without_reading_what_lies_before_it() {
     let found = segments(&fs, &topic);
     close(broker);
     drop(topic);
-    // Everything but the neighbourhood of the record is made unreadable; its index is there.
+    // Corrupts all data before the area around the record, and leaves the index intact.
     let base = |path: &PathBuf| path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok()).expect("a base");
     let holder = found.iter().rposition(|path| base(path) <= place - 100).expect("a segment");
     let offset = base(&found[holder + 1]) - 1;
     for path in &found[..holder] {
-        fs.corrupt(path, |bytes| bytes[4096..].fill(0xff)).expect("there");
+        fs.corrupt(path, |bytes| bytes[4096..].fill(0xff)).expect("the file exists");
     }
-    fs.corrupt(&found[holder], |bytes| bytes[4096..30_000].fill(0xff)).expect("there");
+    fs.corrupt(&found[holder], |bytes| bytes[4096..30_000].fill(0xff)).expect("the file exists");
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     let opened = fs.operations_of(OpKind::OpenRead);
     let mut consumer = topic.consumer(Start::Offset(offset)).max_poll_records(1).build().expect("a consumer");
-    let batch = consumer.poll(Duration::ZERO).expect("the damage is far away").expect("records");
+    let batch = consumer.poll(Duration::ZERO).expect("the corrupt bytes are not read").expect("records");
     assert_eq!(batch.iter().next().map(|record| record.value().to_vec()), Some(value(offset).into_bytes()));
     assert!(fs.operations_of(OpKind::OpenRead) - opened <= 2, "one segment and its index");
 }
 
 #[test]
-fn opening_a_topic_does_not_depend_on_how_long_it_is() {
+fn open_cost_does_not_depend_on_log_length() {
     let count = |fs: &Simulated| {
         [OpKind::Open, OpKind::OpenRead, OpKind::ReadAt, OpKind::Map].map(|kind| fs.operations_of(kind))
     };
@@ -188,9 +189,10 @@ fn opening_a_topic_does_not_depend_on_how_long_it_is() {
             let before = count(&fs);
             let topic = broker.topic("t").open().expect("it opens");
             let after = count(&fs);
-            assert!(topic.offsets(0).expect("there").end >= sent, "{end}");
+            assert!(topic.offsets(0).expect("the partition exists").end >= sent, "{end}");
             let operations: Vec<u64> = after.iter().zip(before).map(|(after, before)| after - before).collect();
-            // Files only: where in its last segment a log ends decides how much of that one is read.
+            // Compares file counts exactly, and only bounds the reads: they depend on where the log ends in its last
+            // segment.
             (end, operations[0] + operations[1], operations[2] <= 20, operations[3])
         }));
     }
@@ -202,7 +204,7 @@ fn opening_a_topic_does_not_depend_on_how_long_it_is() {
 }
 
 #[test]
-fn files_that_were_prepared_are_used_up_and_do_not_pile_up_over_sessions() {
+fn preallocated_segments_do_not_accumulate_across_sessions() {
     let dir = directory();
     let mut next = 0;
     for _ in 0..10 {
@@ -213,7 +215,8 @@ fn files_that_were_prepared_are_used_up_and_do_not_pile_up_over_sessions() {
         let path = dir.path().join(format!("topics/{}-0", topic.id()));
         drop(topic);
         close(broker);
-        let names = std::fs::read_dir(path).expect("there").map(|entry| entry.expect("an entry").file_name());
+        let names =
+            std::fs::read_dir(path).expect("the directory exists").map(|entry| entry.expect("an entry").file_name());
         let names: Vec<_> = names.map(|name| name.to_string_lossy().into_owned()).collect();
         let spares = names.iter().filter(|name| name.starts_with("spare-")).count();
         assert!(spares <= 4, "{spares} spares: {names:?}");
@@ -223,7 +226,7 @@ fn files_that_were_prepared_are_used_up_and_do_not_pile_up_over_sessions() {
 }
 
 #[test]
-fn a_record_that_just_fits_and_one_that_does_not_fit_the_rest_of_a_segment_are_both_found() {
+fn records_at_segment_boundaries_are_found() {
     for without_cache in [false, true] {
         let fs = match without_cache {
             true => machine().without_unified_cache(),
@@ -234,7 +237,8 @@ fn a_record_that_just_fits_and_one_that_does_not_fit_the_rest_of_a_segment_are_b
         let mut producer = topic.producer().expect("a producer");
         let limit = SMALL as usize / 4 - 64;
         let mut expected = Vec::new();
-        // Sizes that leave every rest of a segment: 0, less than a frame's head, a little more.
+        // These sizes leave different remainders at the end of a segment: none, less than a frame header, and slightly
+        // more.
         for number in 0..300_usize {
             let len = [limit - 100, 1, 777, 4096, 40 + number % 64][number % 5];
             let value = vec![b'a' + (number % 26) as u8; len];
@@ -257,7 +261,7 @@ fn small_segments_accept_every_allowed_batch() {
     for segment_bytes in [SMALL, 100_001, 1 << 20] {
         let fs = machine();
         let broker = open_on(&fs);
-        let topic = broker.topic("t").create().expect("new");
+        let topic = broker.topic("t").create().expect("created");
         topic.alter(|config| config.segment_bytes = segment_bytes).expect("altered");
         let mut producer = topic.producer().expect("a producer");
         // The frames of the middle sizes end just before, at and just after the end of a page.
@@ -275,17 +279,17 @@ fn small_segments_accept_every_allowed_batch() {
 }
 
 #[test]
-fn a_large_batch_replaces_an_empty_segment_that_is_too_small_and_survives_any_power_cut() {
+fn large_batch_replaces_too_small_empty_segment_crash_safely() {
     let (fs, clock) = (machine(), Clock::manual(Timestamp(0)));
     let broker = builder_on(&fs).clock(clock.clone()).open().expect("a broker");
     let topic = broker.topic("t").segment_bytes(SMALL).segment_age(Duration::from_secs(1));
-    let topic = topic.retention(Retention::bytes(1 << 40)).create().expect("new");
+    let topic = topic.retention(Retention::bytes(1 << 40)).create().expect("created");
     let mut producer = topic.producer().expect("a producer");
     producer.send(Record::new("first")).expect("sent");
     let mut consumer = reader(&topic);
     assert_eq!(drain(&mut consumer).len(), 1);
     clock.advance(Duration::from_secs(1));
-    assert_eq!(broker.housekeep().expect("kept").segments_rolled, 1);
+    assert_eq!(broker.housekeep().expect("housekeeping succeeds").segments_rolled, 1);
 
     let large = "x".repeat(70_000);
     fs.on_operation(|fs, _| {

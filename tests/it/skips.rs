@@ -1,4 +1,5 @@
-//! A group or queue that was away gets every record, an error, or a report of what it skips.
+//! After a period of inactivity, a group or queue gets every record, an error, or a report of the records that it
+//! skips.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -31,7 +32,7 @@ impl World {
     }
 
     fn topic(&self) -> Topic {
-        self.broker.topic("t").open().expect("there")
+        self.broker.topic("t").open().expect("opened")
     }
 
     fn send(&self, partition: u32, count: usize) {
@@ -68,7 +69,7 @@ fn skips(alerts: &mut memory::Consumer<Alert>) -> Vec<(Range<u64>, u64)> {
 }
 
 #[test]
-fn deleted_committed_offset_is_an_error_for_every_start_and_for_keyed_work() {
+fn deleted_committed_offset_fails_poll_and_keyed_run() {
     let world = World::new(1);
     world.send(0, 5);
     commit_one(&mut world.join(Start::Earliest));
@@ -82,7 +83,7 @@ fn deleted_committed_offset_is_an_error_for_every_start_and_for_keyed_work() {
 }
 
 #[test]
-fn group_continues_at_its_expired_offset_and_reports_what_was_deleted() {
+fn group_resumes_at_expired_offset_and_reports_deleted_records() {
     let world = World::new(1);
     world.send(0, 3);
     commit_one(&mut world.join(Start::Earliest));
@@ -122,7 +123,7 @@ fn latest_is_not_applied_again_to_partitions_without_a_commit() {
 }
 
 #[test]
-fn queue_counts_and_reports_the_jobs_that_were_deleted() {
+fn queue_counts_and_reports_deleted_jobs() {
     let world = World::new(1);
     let open = |world: &World| world.broker.queue("g").topic("t").build().expect("a queue");
     let mut alerts = world.broker.alerts().expect("open");
@@ -131,7 +132,7 @@ fn queue_counts_and_reports_the_jobs_that_were_deleted() {
     let queue = open(&world);
     assert_eq!((queue.metrics().skipped, skips(&mut alerts)), (0, vec![]), "a new queue has missed nothing");
 
-    // While it is open. Of the two jobs that it then takes, it acks the second.
+    // Deletes records while the queue is open. The queue then takes two jobs and acks the second.
     world.send(0, 8);
     world.topic().delete_records_before(0, 4).expect("deleted");
     let mut jobs = queue.take_batch(2, Duration::ZERO).expect("jobs");
@@ -139,7 +140,7 @@ fn queue_counts_and_reports_the_jobs_that_were_deleted() {
     jobs.remove(1).ack().expect("acked");
     drop((jobs, queue));
 
-    // While it is closed, for so long that its offset expires.
+    // Deletes records while the queue is closed, after its offset has expired.
     world.expire_offsets();
     world.topic().delete_records_before(0, 8).expect("deleted");
     let world = world.restart();

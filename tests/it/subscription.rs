@@ -1,5 +1,5 @@
-//! Topics by list and by pattern, on demand; pausing, seeking, lag and age. What fails here in the field: a topic that
-//! came later is not read, one that went stops everything, or a paused partition is forgotten.
+//! Subscriptions by list and by pattern, topic auto-creation, pausing, seeking, lag and age. These tests guard against
+//! missing a topic that is created later, a deleted topic that stops the consumer, and losing a paused partition.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ fn read(consumer: &Consumer) -> Vec<String> {
 }
 
 #[test]
-fn a_pattern_reads_what_is_there_and_what_comes_with_and_without_a_group() {
+fn pattern_reads_existing_and_new_topics() {
     let broker = Broker::in_memory().expect("a broker");
     topic(&broker, "orders.eu", 2);
     topic(&broker, "invoices", 2);
@@ -43,14 +43,14 @@ fn a_pattern_reads_what_is_there_and_what_comes_with_and_without_a_group() {
     topic(&broker, "more-1", 1);
     assert_eq!((drain(&mut alone).len(), read(&alone)), (3, vec!["orders.eu-0".to_string(), "orders.us-0".into()]));
     assert_eq!((drain(&mut member).len(), read(&member).len()), (4, 3));
-    // The broker's own topics are nobody's, whatever the pattern.
+    // No pattern matches an internal topic.
     let mut all = broker.reader(Start::Earliest).topics_where(|_| true).build().expect("a consumer");
     all.poll(Duration::ZERO).expect("a poll");
     assert_eq!(read(&all), ["invoices-0", "more-1-0", "orders.eu-0", "orders.us-0"]);
 }
 
 #[test]
-fn a_waiting_poll_hears_of_a_topic_that_comes() {
+fn waiting_poll_discovers_new_topic() {
     let broker = Broker::in_memory().expect("a broker");
     let mut reader = broker.reader(Start::Earliest).topics_like("late*").build().expect("a consumer");
     let other = broker.clone();
@@ -65,7 +65,7 @@ fn a_waiting_poll_hears_of_a_topic_that_comes() {
 }
 
 #[test]
-fn partitions_that_a_topic_is_given_later_are_read_with_and_without_a_group() {
+fn added_partitions_are_read_with_and_without_group() {
     let broker = Broker::in_memory().expect("a broker");
     let orders = topic(&broker, "orders", 1);
     let mut alone = broker.reader(Start::Earliest).topics(["orders"]).build().expect("a consumer");
@@ -77,7 +77,7 @@ fn partitions_that_a_topic_is_given_later_are_read_with_and_without_a_group() {
 }
 
 #[test]
-fn who_begins_at_the_end_misses_nothing_of_what_comes_into_being_later() {
+fn latest_start_reads_new_topics_and_partitions_from_beginning() {
     let broker = Broker::in_memory().expect("a broker");
     let old = topic(&broker, "orders.eu", 2);
     let mut alone = broker.reader(Start::Latest).topics_like("orders.*").build().expect("a consumer");
@@ -91,7 +91,7 @@ fn who_begins_at_the_end_misses_nothing_of_what_comes_into_being_later() {
 }
 
 #[test]
-fn a_topic_that_is_deleted_is_told_and_the_others_are_read_on() {
+fn deleted_topic_is_reported_and_others_are_still_read() {
     let broker = Broker::in_memory().expect("a broker");
     let (_, other) = (topic(&broker, "a", 1), topic(&broker, "b", 1));
     let mut member = broker.consumer("g", Start::Earliest).topics(["a", "b"]).build().expect("a consumer");
@@ -112,7 +112,7 @@ fn a_topic_that_is_deleted_is_told_and_the_others_are_read_on() {
 }
 
 #[test]
-fn a_topic_that_cannot_be_opened_keeps_no_pattern_from_the_others_and_is_read_once_it_can_be() {
+fn pattern_skips_unavailable_topic_until_it_opens() {
     let fs = machine();
     let broker = open_on(&fs);
     topic(&broker, "orders.eu", 2);
@@ -139,13 +139,13 @@ fn a_topic_that_cannot_be_opened_keeps_no_pattern_from_the_others_and_is_read_on
     };
     assert_eq!(told(), ["orders.eu"]);
     clock.advance(Duration::from_secs(60));
-    assert!(told().is_empty(), "it was told before");
+    assert!(told().is_empty(), "the event is reported only once");
     fs.heal();
     assert_eq!((drain(&mut reader).len(), read(&reader).len(), reader.unopened().count()), (2, 2, 0));
 }
 
 #[test]
-fn a_missing_topic_is_refused_unless_the_broker_makes_topics_on_demand() {
+fn missing_topic_is_rejected_unless_auto_creation_is_enabled() {
     let broker = Broker::in_memory().expect("a broker");
     let refusal = broker.consumer("g", Start::Earliest).topics(["t"]).build().expect_err("there is none");
     assert!(matches!(&refusal, Error::UnknownTopic { topic } if topic == "t"), "{refusal}");
@@ -163,16 +163,16 @@ fn a_missing_topic_is_refused_unless_the_broker_makes_topics_on_demand() {
 }
 
 #[test]
-fn a_paused_partition_is_left_out_until_it_is_resumed() {
+fn paused_partition_is_skipped_until_resumed() {
     let broker = Broker::in_memory().expect("a broker");
     topic(&broker, "a", 2);
     topic(&broker, "b", 3);
     let mut reader = broker.reader(Start::Earliest).topics(["a", "b"]).max_poll_records(1).build().expect("a consumer");
     let a = partition_of("a", 0);
-    reader.pause(&a).expect("it is read");
+    reader.pause(&a).expect("assigned");
     assert_eq!((drain(&mut reader).len(), reader.paused()), (3, vec![a.clone()]));
-    assert_eq!((reader.position(&a), reader.lag()), (Some(0), 2), "lag is lag, paused or not");
-    reader.resume(&a).expect("it is read");
+    assert_eq!((reader.position(&a), reader.lag()), (Some(0), 2), "a paused partition still has lag");
+    reader.resume(&a).expect("assigned");
     reader.resume(&a).expect("once more is fine");
     assert_eq!((drain(&mut reader).len(), reader.paused()), (2, vec![]));
     let elsewhere = partition_of("c", 0);
@@ -181,7 +181,7 @@ fn a_paused_partition_is_left_out_until_it_is_resumed() {
 }
 
 #[test]
-fn positions_can_be_moved_by_time_and_ages_are_told() {
+fn seek_by_time_moves_position_and_unread_age() {
     let clock = Clock::manual(Timestamp(10_000));
     let broker = builder_on(&machine()).clock(clock.clone()).open().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
@@ -196,7 +196,7 @@ fn positions_can_be_moved_by_time_and_ages_are_told() {
     assert_eq!(reader.oldest_unread_age(&t).expect("an answer"), Some(Duration::from_millis(7_500)));
     assert_eq!(reader.seek_to(&t, Start::Earliest).expect("found"), 0);
     assert_eq!(reader.oldest_unread_age(&t).expect("an answer"), Some(Duration::from_millis(9_000)));
-    assert_eq!(reader.seek_to_time(&t, Timestamp(9_001)).expect("found"), 4, "behind the last one");
+    assert_eq!(reader.seek_to_time(&t, Timestamp(9_001)).expect("found"), 4, "after the last record");
     assert_eq!(reader.seek_to(&t, Start::Offset(3)).expect("found"), 3);
     clock.jump(Timestamp(5_000));
     assert_eq!(reader.oldest_unread_age(&t).expect("an answer"), Some(Duration::ZERO), "a record from the future");
@@ -206,7 +206,7 @@ fn positions_can_be_moved_by_time_and_ages_are_told() {
 }
 
 #[test]
-fn offsets_are_committed_one_by_one_and_never_ahead_of_what_was_read() {
+fn commit_offsets_is_atomic_and_rejects_unread_offsets() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = topic(&broker, "t", 5);
     let mut member =
@@ -217,10 +217,10 @@ fn offsets_are_committed_one_by_one_and_never_ahead_of_what_was_read() {
     assert_eq!(member.committed(&t), Some(2));
     let refusal = member.commit_offsets([(t.clone(), 4)]).expect_err("not read yet");
     assert!(matches!(refusal, Error::CommitAhead { offset: 4, position: 3, .. }), "{refusal}");
-    let refusal = member.commit_offsets([(t.clone(), 3), (partition_of("u", 0), 0)]).expect_err("not its own");
+    let refusal = member.commit_offsets([(t.clone(), 3), (partition_of("u", 0), 0)]).expect_err("not assigned");
     assert!(matches!(refusal, Error::NotAssigned { .. }), "{refusal}");
     assert_eq!(member.committed(&t), Some(2), "all or nothing");
-    member.commit_offsets([(t.clone(), 1)]).expect("one step back is asked for");
+    member.commit_offsets([(t.clone(), 1)]).expect("committing backwards is allowed");
     assert_eq!(member.committed(&t), Some(1));
     let alone = topic.consumer(Start::Earliest).build().expect("a consumer");
     assert_eq!(alone.commit_offsets([(t, 0)]).expect_err("no group").kind(), "no_group");

@@ -1,5 +1,5 @@
-//! What the tests share: brokers on each kind of file system, readers, waiting with a deadline, and a gate that holds
-//! an operation of the file system until the test lets it go.
+//! Shared test helpers: brokers on real and simulated file systems, consumers, waiting with a deadline, and a gate that
+//! blocks a file system operation until the test releases it.
 
 use std::future::Future;
 use std::path::{Path, PathBuf};
@@ -16,56 +16,56 @@ use headwater::{
     Acks, Broker, BrokerBuilder, Consumer, OwnedRecord, Producer, Start, Topic, TopicName, TopicPartition,
 };
 
-/// Long enough for anything that happens at all on a loaded machine.
+/// Timeout for events that must happen. It is long enough for a heavily loaded machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
-/// So long that nothing in a test waits for its end.
+/// A duration that never elapses during a test.
 pub(crate) const FOR_EVER: Duration = Duration::from_secs(100_000);
-/// The smallest segment there is.
+/// The minimum segment size, in bytes.
 pub(crate) const SMALL: u64 = 64 << 10;
-/// The directory of a broker on a simulated machine.
+/// Data directory on the simulated file system.
 pub(crate) const DATA: &str = "/data";
 
-/// A broker to be set up on a machine of its own.
+/// Returns a broker builder for the simulated file system `fs`.
 pub(crate) fn builder_on(fs: &Simulated) -> BrokerBuilder {
     Broker::builder().fs(fs.clone()).data_dir(DATA).min_free_bytes(0)
 }
 
-/// A broker on a simulated machine.
+/// Opens a broker on the simulated file system `fs`.
 pub(crate) fn open_on(fs: &Simulated) -> Broker {
     builder_on(fs).open().expect("the broker opens")
 }
 
-/// A machine whose kernel writes nothing back by itself, so that what is unsynced is lost by `crash(0)`.
+/// Returns a simulated file system without background write-back, so that `crash(0)` loses all unsynced data.
 pub(crate) fn machine() -> Simulated {
     Simulated::new(1).without_write_back()
 }
 
-/// A directory that is gone when the test is.
+/// Returns a temporary directory that is removed on drop.
 pub(crate) fn directory() -> tempfile::TempDir {
     tempfile::tempdir().expect("a directory")
 }
 
-/// A broker on a real directory.
+/// Opens a broker on a real directory.
 pub(crate) fn open_dir(path: &Path) -> Broker {
     Broker::open(path).expect("the broker opens")
 }
 
-/// Ends a broker in order.
+/// Closes a broker cleanly.
 pub(crate) fn close(broker: Broker) {
     broker.close(PATIENCE).expect("the broker closes");
 }
 
-/// A topic with the smallest segments.
+/// Opens or creates a topic with the minimum segment size.
 pub(crate) fn small_topic(broker: &Broker, name: &str) -> Topic {
     broker.topic(name).segment_bytes(SMALL).open_or_create().expect("the topic opens")
 }
 
-/// A producer whose records are taken as soon as they are in the page cache, and sent at once.
+/// Returns a producer that does not linger, and whose records are acked as soon as they are in the page cache.
 pub(crate) fn quick(topic: &Topic) -> Producer {
     topic.producer_builder().acks(Acks::Appended).linger(Duration::ZERO).build().expect("a producer")
 }
 
-/// A producer that holds records back until somebody asks for them.
+/// Returns a producer that buffers records until the batch is full, or the caller waits or flushes.
 pub(crate) fn patient(topic: &Topic, acks: Acks) -> Producer {
     topic.producer_builder().acks(acks).linger(FOR_EVER).build().expect("a producer")
 }
@@ -74,12 +74,12 @@ pub(crate) fn partition_of(topic: &str, partition: u32) -> TopicPartition {
     TopicPartition { topic: TopicName::new(topic).expect("a good name"), partition }
 }
 
-/// A consumer of one topic from its beginning, without a group.
+/// Returns a consumer without a group that reads the topic from the start.
 pub(crate) fn reader(topic: &Topic) -> Consumer {
     topic.consumer(Start::Earliest).build().expect("a consumer")
 }
 
-/// A record as it was read.
+/// Partition, offset and value of a record that was read.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Read {
     pub(crate) partition: u32,
@@ -87,7 +87,7 @@ pub(crate) struct Read {
     pub(crate) value: String,
 }
 
-/// What is there for a consumer now.
+/// Returns the records that the consumer can read without waiting.
 pub(crate) fn drain(consumer: &mut Consumer) -> Vec<Read> {
     let mut read = Vec::new();
     while let Some(batch) = consumer.poll(Duration::ZERO).expect("a poll") {
@@ -100,14 +100,14 @@ pub(crate) fn drain(consumer: &mut Consumer) -> Vec<Read> {
     read
 }
 
-/// All values of a topic, partition by partition.
+/// Returns all values of a topic, ordered by partition and offset.
 pub(crate) fn values(topic: &Topic) -> Vec<String> {
     let mut read = drain(&mut reader(topic));
     read.sort();
     read.into_iter().map(|record| record.value).collect()
 }
 
-/// All records of a topic's partition 0, whole.
+/// Returns owned copies of all records of a topic, in poll order.
 pub(crate) fn records(topic: &Topic) -> Vec<OwnedRecord> {
     let mut consumer = reader(topic);
     let mut read = Vec::new();
@@ -117,18 +117,18 @@ pub(crate) fn records(topic: &Topic) -> Vec<OwnedRecord> {
     read
 }
 
-/// `v0`, `v1` and so on.
+/// Returns `v<number>` for each number.
 pub(crate) fn numbered(numbers: std::ops::Range<usize>) -> Vec<String> {
     numbers.map(|number| format!("v{number}")).collect()
 }
 
-/// Waits until the answer is yes.
+/// Waits until `is_so` returns true. Panics with `what` after `TEST_TIMEOUT`.
 #[track_caller]
 pub(crate) fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     let since = Instant::now();
     while !is_so() {
-        assert!(since.elapsed() < PATIENCE, "in vain: {what}");
-        // What takes long needs the cores.
+        assert!(since.elapsed() < PATIENCE, "timed out waiting for: {what}");
+        // Sleeps after the first 100 ms, to leave the cores to the work that is being waited for.
         match since.elapsed() < Duration::from_millis(100) {
             true => thread::yield_now(),
             false => thread::sleep(Duration::from_millis(1)),
@@ -136,7 +136,7 @@ pub(crate) fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     }
 }
 
-/// The result of a thread that is to end.
+/// Joins a thread and propagates its panic. Panics with `what` if the thread does not finish within `TEST_TIMEOUT`.
 #[track_caller]
 pub(crate) fn joined<T>(what: &str, thread: JoinHandle<T>) -> T {
     until(what, || thread.is_finished());
@@ -164,7 +164,7 @@ pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
     }
 }
 
-/// A waker that counts.
+/// A waker that counts how often it is woken.
 #[derive(Default)]
 pub(crate) struct Woken(AtomicUsize);
 
@@ -180,7 +180,7 @@ impl Wake for Woken {
     }
 }
 
-/// Holds operations of one kind on a machine until it is opened.
+/// Blocks one kind of operation on a simulated file system until the gate is opened or dropped.
 pub(crate) struct Gate(Arc<(Mutex<Held>, Condvar)>);
 
 #[derive(Default)]
@@ -190,7 +190,7 @@ struct Held {
 }
 
 impl Gate {
-    /// Operations of this kind on paths that `is_meant` wait from now on.
+    /// Blocks all further operations of `kind` on paths for which `is_meant` returns true.
     pub(crate) fn hold(fs: &Simulated, kind: OpKind, is_meant: impl Fn(&Path) -> bool + Send + Sync + 'static) -> Self {
         let held: Arc<(Mutex<Held>, Condvar)> = Arc::default();
         let theirs = Arc::clone(&held);
@@ -199,24 +199,24 @@ impl Gate {
                 return;
             }
             let (state, changed) = &*theirs;
-            let mut state = state.lock().expect("nobody panics under it");
+            let mut state = state.lock().expect("not poisoned");
             state.waiting += 1;
             while !state.is_open {
-                state = changed.wait(state).expect("nobody panics under it");
+                state = changed.wait(state).expect("not poisoned");
             }
             state.waiting -= 1;
         });
         Self(held)
     }
 
-    /// Waits until somebody stands before the gate.
+    /// Waits until at least one operation is blocked at the gate.
     pub(crate) fn until_somebody_waits(&self) {
-        until("somebody comes to the gate", || self.0.0.lock().expect("nobody panics under it").waiting > 0);
+        until("an operation blocks at the gate", || self.0.0.lock().expect("not poisoned").waiting > 0);
     }
 
-    /// Lets everybody through from now on.
+    /// Releases the blocked operations, and lets all later ones pass.
     pub(crate) fn open(&self) {
-        self.0.0.lock().expect("nobody panics under it").is_open = true;
+        self.0.0.lock().expect("not poisoned").is_open = true;
         self.0.1.notify_all();
     }
 }
@@ -227,14 +227,14 @@ impl Drop for Gate {
     }
 }
 
-/// The files of a topic's partition 0 whose names end so, in order.
+/// Returns the files of partition 0 whose names end with `ending`, sorted by name.
 pub(crate) fn files(fs: &Simulated, topic: &Topic, ending: &str) -> Vec<PathBuf> {
     let dir = Path::new(DATA).join("topics").join(format!("{}-0", topic.id()));
     let is_meant = |path: &PathBuf| path.starts_with(&dir) && path.to_string_lossy().ends_with(ending);
     fs.files().into_iter().filter(is_meant).collect()
 }
 
-/// The segments of a topic's partition 0, in order.
+/// Returns the segment files of partition 0 in offset order, without preallocated ones.
 pub(crate) fn segments(fs: &Simulated, topic: &Topic) -> Vec<PathBuf> {
     let is_segment = |path: &PathBuf| !path.to_string_lossy().contains("spare-");
     files(fs, topic, ".log").into_iter().filter(is_segment).collect()

@@ -1,5 +1,5 @@
-//! Sending without waiting. What fails here in the field: a task or thread that is never woken, a record that lingers
-//! for ever, an error that nobody hears of, a refused record that is gone.
+//! Non-blocking sends and `SendFuture`. These tests guard against a task or thread that is never woken, a record that
+//! lingers forever, an error that is never reported, and a rejected record that is not returned.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -22,28 +22,28 @@ fn poll_once<F: Future + Unpin>(future: &mut F, woken: &Arc<Woken>) -> Poll<F::O
 }
 
 #[test]
-fn a_record_is_held_back_until_its_linger_has_passed_and_then_sent_by_itself() {
+fn lingering_record_is_sent_when_linger_expires() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
     let mut held = patient(&topic, Acks::Appended);
-    let ticket = held.send_nowait(Record::new("held")).expect("taken");
+    let ticket = held.send_nowait(Record::new("held")).expect("accepted");
     let mut producer = topic.producer_builder().linger(Duration::from_millis(2)).build().expect("a producer");
-    drop(producer.send_nowait(Record::new("v0")).expect("taken"));
-    drop(producer.send_nowait(Record::new("v1")).expect("taken"));
+    drop(producer.send_nowait(Record::new("v0")).expect("accepted"));
+    drop(producer.send_nowait(Record::new("v1")).expect("accepted"));
     until("the linger passes", || topic.metrics()[0].records_appended == 2);
     assert_eq!(values(&topic), numbered(0..2), "the other one is still held");
-    // And on the disk, though nobody waits for it: the producer asked for that much.
+    // The producer's acks level requires an fsync, even though no caller waits for it.
     until("it is synced", || topic.metrics()[0].durable_end == 2);
     assert_eq!(ticket.wait().expect("appended"), 2);
 }
 
 #[test]
-fn records_that_linger_together_are_one_batch_and_a_full_batch_does_not_linger() {
+fn lingering_records_form_one_batch_until_it_is_full() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
     let builder = topic.producer_builder().acks(Acks::Appended).linger(FOR_EVER).batch_bytes(1024);
     let mut producer = builder.build().expect("a producer");
-    let tickets: Vec<_> = (0..20).map(|_| producer.send_nowait(Record::new(&[b'x'; 100])).expect("taken")).collect();
+    let tickets: Vec<_> = (0..20).map(|_| producer.send_nowait(Record::new(&[b'x'; 100])).expect("accepted")).collect();
     let metrics = topic.metrics()[0];
     assert!((2..=3).contains(&metrics.batches_appended), "{metrics:?}");
     assert!(metrics.bytes_appended <= 1024 * metrics.batches_appended, "{metrics:?}");
@@ -54,23 +54,23 @@ fn records_that_linger_together_are_one_batch_and_a_full_batch_does_not_linger()
 }
 
 #[test]
-fn without_a_linger_each_record_is_sent_at_once() {
+fn zero_linger_sends_each_record_immediately() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
     let mut producer = quick(&topic);
     for sent in 1..=3 {
-        drop(producer.send_nowait(Record::new("v")).expect("taken"));
+        drop(producer.send_nowait(Record::new("v")).expect("accepted"));
         assert_eq!(topic.metrics()[0].records_appended, sent);
     }
 }
 
 #[test]
-fn whoever_waits_has_the_batch_sent_at_once() {
+fn waiting_or_flushing_sends_lingering_batch_immediately() {
     for way in ["wait", "wait_timeout", "await", "flush", "flush_async", "send", "send_batch", "close"] {
         let broker = Broker::in_memory().expect("a broker");
         let topic = small_topic(&broker, "t");
         let mut producer = patient(&topic, Acks::Synced);
-        let ticket = producer.send_nowait(Record::new("v0")).expect("taken");
+        let ticket = producer.send_nowait(Record::new("v0")).expect("accepted");
         assert_eq!(topic.metrics()[0].records_appended, 0, "{way}: it was not held back");
         let mut ticket = Some(ticket);
         let mut take = || ticket.take().expect("there is one");
@@ -86,7 +86,7 @@ fn whoever_waits_has_the_batch_sent_at_once() {
         }
         let metrics = topic.metrics()[0];
         assert!(metrics.records_appended >= 1, "{way}: still held back");
-        assert_eq!(metrics.durable_end, metrics.log_end, "{way}: not as safe as the acks say");
+        assert_eq!(metrics.durable_end, metrics.log_end, "{way}: the records were not fsynced");
         assert_eq!(values(&topic)[0], "v0", "{way}");
         if let Some(ticket) = ticket {
             assert_eq!((ticket.partition(), ticket.wait().expect("synced")), (0, 0), "{way}");
@@ -95,19 +95,19 @@ fn whoever_waits_has_the_batch_sent_at_once() {
 }
 
 #[test]
-fn a_ticket_that_is_dropped_takes_nothing_back() {
+fn dropping_send_future_does_not_cancel_the_send() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
     let mut producer = patient(&topic, Acks::Appended);
     for value in numbered(0..3) {
-        drop(producer.send_nowait(Record::new(&value)).expect("taken"));
+        drop(producer.send_nowait(Record::new(&value)).expect("accepted"));
     }
     drop(producer);
     assert_eq!(values(&topic), numbered(0..3), "dropping the producer sends what it holds");
 }
 
 #[test]
-fn a_wait_that_is_too_short_gives_the_ticket_back() {
+fn wait_timeout_returns_the_future_on_timeout() {
     let fs = Simulated::memory();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
@@ -116,12 +116,12 @@ fn a_wait_that_is_too_short_gives_the_ticket_back() {
         let mut producer = quick(&topic);
         thread::spawn(move || producer.send(Record::new("v0")).expect("sent").offset)
     };
-    gate.until_somebody_waits(); // with the pen in its hand
+    gate.until_somebody_waits(); // the sender now holds the append lock
     let mut producer = patient(&topic, Acks::Appended);
-    let ticket = producer.send_nowait(Record::new("v1")).expect("taken");
-    let ticket = ticket.wait_timeout(Duration::ZERO).expect_err("somebody else appends");
-    let ticket = ticket.wait_timeout(Duration::from_millis(1)).expect_err("still");
-    let late = producer.flush_timeout(Duration::from_millis(1)).expect_err("still");
+    let ticket = producer.send_nowait(Record::new("v1")).expect("accepted");
+    let ticket = ticket.wait_timeout(Duration::ZERO).expect_err("another thread holds the append lock");
+    let ticket = ticket.wait_timeout(Duration::from_millis(1)).expect_err("still blocked");
+    let late = producer.flush_timeout(Duration::from_millis(1)).expect_err("still blocked");
     assert!(late.kind() == "timeout" && late.is_retriable(), "{late}");
     gate.open();
     assert_eq!(joined("the send ends", sender), 0);
@@ -130,28 +130,28 @@ fn a_wait_that_is_too_short_gives_the_ticket_back() {
 }
 
 #[test]
-fn all_tickets_of_a_batch_and_a_task_that_moved_are_woken_once_the_disk_answers() {
+fn fsync_wakes_the_latest_waker_of_every_send_future() {
     let fs = Simulated::memory();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     quick(&topic).send(Record::new("v0")).expect("sent");
     let gate = Gate::hold(&fs, OpKind::SyncData, |path| path.to_string_lossy().ends_with(".log"));
     let mut producer = patient(&topic, Acks::Synced);
-    let mut one = producer.send_nowait(Record::new("v1")).expect("taken");
-    let mut two = producer.send_nowait(Record::new("v2")).expect("taken");
-    let mut cancelled = producer.send_nowait(Record::new("v3")).expect("taken");
+    let mut one = producer.send_nowait(Record::new("v1")).expect("accepted");
+    let mut two = producer.send_nowait(Record::new("v2")).expect("accepted");
+    let mut cancelled = producer.send_nowait(Record::new("v3")).expect("accepted");
     let (first, second, moved, gone) = (Arc::default(), Arc::default(), Arc::default(), Arc::default());
     assert!(poll_once(&mut one, &first).is_pending());
     assert!(poll_once(&mut two, &second).is_pending());
     assert!(poll_once(&mut cancelled, &gone).is_pending());
-    assert!(poll_once(&mut one, &moved).is_pending(), "another task goes on with it");
+    assert!(poll_once(&mut one, &moved).is_pending(), "the future moves to another task");
     drop(cancelled);
     gate.until_somebody_waits();
     let threads: Vec<_> = (4..7)
         .map(|number| {
             let mut producer = producer.clone();
             thread::spawn(move || {
-                let ticket = producer.send_nowait(Record::new(&format!("w{number}"))).expect("taken");
+                let ticket = producer.send_nowait(Record::new(&format!("w{number}"))).expect("accepted");
                 block_on(ticket).expect("synced")
             })
         })
@@ -165,22 +165,22 @@ fn all_tickets_of_a_batch_and_a_task_that_moved_are_woken_once_the_disk_answers(
         assert!(joined("it is woken", thread) > 3);
     }
     assert_eq!((first.times(), gone.times()), (0, 0), "a waker that was replaced or dropped was called");
-    assert_eq!(values(&topic)[..4], numbered(0..4), "cancelling took the record back");
+    assert_eq!(values(&topic)[..4], numbered(0..4), "cancelling removed the record");
 }
 
 #[test]
-fn a_flush_that_is_cancelled_takes_nothing_back() {
+fn cancelled_flush_does_not_cancel_the_send() {
     let fs = Simulated::memory();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     quick(&topic).send(Record::new("v0")).expect("sent");
     let gate = Gate::hold(&fs, OpKind::SyncData, |path| path.to_string_lossy().ends_with(".log"));
     let mut producer = patient(&topic, Acks::Synced);
-    let ticket = producer.send_nowait(Record::new("v1")).expect("taken");
+    let ticket = producer.send_nowait(Record::new("v1")).expect("accepted");
     let woken = Arc::default();
     {
         let mut flushing = Box::pin(producer.flush_async());
-        assert!(poll_once(&mut flushing, &woken).is_pending(), "the disk does not answer");
+        assert!(poll_once(&mut flushing, &woken).is_pending(), "the fsync is blocked");
     }
     gate.open();
     assert_eq!(ticket.wait().expect("synced"), 1);
@@ -189,7 +189,7 @@ fn a_flush_that_is_cancelled_takes_nothing_back() {
 }
 
 #[test]
-fn a_batch_that_the_disk_refuses_gives_every_record_back_in_its_ticket_and_the_rest_goes_on() {
+fn failed_batch_returns_each_record_through_its_future() {
     let fs = machine();
     let clock = headwater::time::Clock::manual(Timestamp(77));
     let broker = builder_on(&fs).clock(clock).open().expect("a broker");
@@ -197,14 +197,14 @@ fn a_batch_that_the_disk_refuses_gives_every_record_back_in_its_ticket_and_the_r
     let mut producer = patient(&topic, Acks::Synced);
     let first = Record::new("v0").key("k0").header("h", "1").header("h", "");
     let tickets = [first.clone(), Record::tombstone("k1").timestamp(Timestamp(5)), Record::new("v2")]
-        .map(|record| producer.send_nowait(record).expect("taken"));
+        .map(|record| producer.send_nowait(record).expect("accepted"));
     fs.fail(Fault::once(FaultKind::Enospc).only(OpKind::SetLen));
     let back = tickets.map(|ticket| {
-        let refused = ticket.wait().expect_err("no room for a segment");
+        let refused = ticket.wait().expect_err("no space for a segment");
         assert!(refused.error.is_full(), "{refused}");
         *refused.record.expect("it was not appended")
     });
-    assert_eq!(back[0].as_record(), first.timestamp(Timestamp(77)), "with the time it was stamped with");
+    assert_eq!(back[0].as_record(), first.timestamp(Timestamp(77)), "the record keeps its assigned timestamp");
     assert_eq!(back[0].headers, [("h".into(), Some(b"1".to_vec())), ("h".into(), Some(Vec::new()))]);
     assert_eq!(
         (back[1].key.as_deref(), back[1].value.as_deref(), back[1].timestamp),
@@ -212,35 +212,36 @@ fn a_batch_that_the_disk_refuses_gives_every_record_back_in_its_ticket_and_the_r
     );
     assert_eq!(back[2].value.as_deref(), Some(&b"v2"[..]));
     let again: Vec<_> = back.iter().map(|record| record.as_record()).collect();
-    // What the tickets told the flush tells too: it was the first error since the last one. Then it is forgotten.
-    assert!(producer.flush().expect_err("some were refused").is_full());
-    producer.flush().expect("told once");
-    assert_eq!(producer.send_batch(&again).expect("there is room").len(), 3);
+    // A flush also reports the first error since the previous flush, even if a future already did. It then clears the
+    // error.
+    assert!(producer.flush().expect_err("some records were rejected").is_full());
+    producer.flush().expect("the error is reported once");
+    assert_eq!(producer.send_batch(&again).expect("space is free again").len(), 3);
     assert_eq!(values(&topic), ["v0", "", "v2"]);
 }
 
 #[test]
-fn a_refusal_that_no_ticket_told_is_told_by_the_next_flush_or_close() {
+fn unobserved_send_error_is_reported_by_flush_or_close() {
     for way in ["flush", "flush_async", "close"] {
         let fs = machine();
         let broker = open_on(&fs);
         let topic = small_topic(&broker, "t");
         let mut producer = quick(&topic);
         fs.fail(Fault::once(FaultKind::Enospc).only(OpKind::SetLen));
-        drop(producer.send_nowait(Record::new("lost")).expect("taken: what becomes of it the ticket tells"));
-        producer.send_nowait(Record::new("v0")).expect("taken").wait().expect("there is room again");
+        drop(producer.send_nowait(Record::new("lost")).expect("accepted; only the future reports the error"));
+        producer.send_nowait(Record::new("v0")).expect("accepted").wait().expect("space is free again");
         let told = match way {
             "flush" => producer.flush(),
             "flush_async" => block_on(producer.flush_async()),
             _ => producer.close(PATIENCE),
         };
-        assert!(told.expect_err("one was refused").is_full(), "{way}");
+        assert!(told.expect_err("one record was rejected").is_full(), "{way}");
         assert_eq!(values(&topic), ["v0"]);
     }
 }
 
 #[test]
-fn a_question_mark_turns_refusals_into_the_crates_error() {
+fn send_errors_convert_to_crate_error() {
     fn send(topic: &headwater::Topic) -> headwater::Result<u64> {
         let mut producer = quick(topic);
         producer.send(Record::new("v0"))?;
@@ -254,5 +255,5 @@ fn a_question_mark_turns_refusals_into_the_crates_error() {
     fs.fail(Fault::forever(FaultKind::Eio));
     let mut producer = topic.producer().expect("a producer");
     assert!(headwater::Error::from(producer.send(Record::new("v3")).expect_err("no power")).is_fenced());
-    assert!(send(&topic).expect_err("fenced").is_fenced());
+    assert!(send(&topic).expect_err("the partition failed").is_fenced());
 }

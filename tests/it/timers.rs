@@ -44,7 +44,8 @@ impl Idle {
         })
     }
 
-    /// Returns the values in the topic's files, `None` for a tombstone. Gives up if the files change meanwhile.
+    /// Returns the values in the topic's files, with `None` for a tombstone. Returns `None` if the files change during
+    /// the read.
     fn stored(&self, topic: &str) -> Option<Vec<Option<Vec<u8>>>> {
         let mut values = Vec::new();
         let report = Directory::open(self.dir.path()).ok()?.read(&partition_of(topic, 0), |seen| {
@@ -121,7 +122,7 @@ fn offsets_retention_expires_an_unused_group() {
 }
 
 #[test]
-fn flush_ms_syncs_a_record_that_nothing_waits_for() {
+fn flush_ms_syncs_record_without_waiter() {
     for idle in Idle::both(&[("flush.ms", "50")], |_| {}) {
         let topic = idle.broker.topic("t").open().expect("the topic");
         topic
@@ -136,7 +137,7 @@ fn flush_ms_syncs_a_record_that_nothing_waits_for() {
 }
 
 #[test]
-fn an_age_limit_raises_an_alert_for_a_group_that_nothing_reads_for() {
+fn age_threshold_raises_alert_for_group_without_members() {
     let fall_behind = |broker: &Broker| {
         broker.group("billing").reset(Start::Earliest, ["t"]).expect("committed");
         overwrite(broker);
@@ -150,7 +151,7 @@ fn an_age_limit_raises_an_alert_for_a_group_that_nothing_reads_for() {
 }
 
 #[test]
-fn the_poll_timeout_evicts_the_only_member() {
+fn max_poll_interval_evicts_the_only_member() {
     let broker = Broker::builder().in_memory().housekeeping_interval(SOON).open().expect("it opens");
     broker.topic("t").create().expect("a topic");
     let mut alerts = broker.alerts().expect("a listener");
@@ -160,7 +161,7 @@ fn the_poll_timeout_evicts_the_only_member() {
 }
 
 #[test]
-fn a_job_whose_last_delivery_times_out_becomes_a_dead_letter() {
+fn job_becomes_dead_letter_when_last_delivery_times_out() {
     let broker = Broker::builder().in_memory().housekeeping_interval(SOON).open().expect("it opens");
     let [_, dead] = ["t", "dead"].map(|name| broker.topic(name).create().expect("a topic"));
     send(&broker, &[Record::new("job")]);

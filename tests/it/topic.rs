@@ -1,5 +1,5 @@
-//! Topics: made, found again, refused. What fails here in the field: a topic is there under other settings than were
-//! agreed, or half of one is left behind by a failure.
+//! Creating, opening, altering and deleting topics. These tests guard against a topic with settings other than the
+//! requested ones, and against a partly created topic after a failure.
 
 use std::future::Future;
 use std::pin::pin;
@@ -22,52 +22,52 @@ fn names(broker: &Broker) -> Vec<String> {
 }
 
 #[test]
-fn create_open_and_open_or_create_do_what_they_say() {
+fn create_open_and_open_or_create_respect_existing_topic() {
     let broker = Broker::in_memory().expect("a broker");
-    let refusal = broker.topic("t").open().expect_err("not there");
+    let refusal = broker.topic("t").open().expect_err("does not exist");
     assert!(matches!(&refusal, Error::UnknownTopic { topic } if topic == "t"), "{refusal}");
-    assert_eq!(names(&broker), [""; 0], "asking made it");
-    let made = broker.topic("t").create().expect("new");
-    let refusal = broker.topic("t").create().expect_err("there already");
+    assert_eq!(names(&broker), [""; 0], "open created the topic");
+    let made = broker.topic("t").create().expect("created");
+    let refusal = broker.topic("t").create().expect_err("already exists");
     assert!(matches!(&refusal, Error::TopicExists { topic } if topic == "t"), "{refusal}");
-    let opened = broker.topic("t").open().expect("there");
-    let either = broker.topic("t").open_or_create().expect("there");
+    let opened = broker.topic("t").open().expect("opened");
+    let either = broker.topic("t").open_or_create().expect("opened or created");
     assert_eq!((made.id(), made.id()), (opened.id(), either.id()));
-    assert_ne!(broker.topic("u").open_or_create().expect("new").id(), made.id());
+    assert_ne!(broker.topic("u").open_or_create().expect("opened or created").id(), made.id());
     assert_eq!(names(&broker), ["t", "u"]);
-    // One topic, however often it was opened.
+    // All handles refer to one topic.
     quick(&made).send(Record::new("v0")).expect("sent");
     assert_eq!(values(&opened), ["v0"]);
     assert_eq!(either.name().as_str(), "t");
 }
 
 #[test]
-fn a_topic_keeps_its_identity_and_settings_over_a_restart_whatever_is_asked_for_later() {
+fn topic_keeps_id_and_config_across_restart() {
     let dir = directory();
     let broker = open_dir(dir.path());
     let made = broker.topic("t").partitions(3).segment_bytes(128 << 10).max_message_bytes(2048);
-    let made = made.flush_messages(7).flush_interval(None).create().expect("new");
+    let made = made.flush_messages(7).flush_interval(None).create().expect("created");
     let (id, config) = (made.id(), made.config().clone());
     assert_eq!((config.partitions, config.segment_bytes, config.max_message_bytes), (3, 128 << 10, 2048));
     assert_eq!((config.flush_messages, config.flush_interval), (Some(7), None));
     let mut all = TopicConfig::default();
     all.flush_interval = Some(Duration::from_millis(1));
-    broker.topic("all").config(all.clone()).create().expect("new");
+    broker.topic("all").config(all.clone()).create().expect("created");
     drop(made);
     close(broker);
 
     let broker = open_dir(dir.path());
     let asked = broker.topic("t").partitions(9).segment_bytes(1 << 20).flush_messages(1);
-    let found = asked.open_or_create().expect("there");
+    let found = asked.open_or_create().expect("opened or created");
     assert_eq!((found.id(), found.config()), (id, config));
     assert_eq!(found.metrics().len(), 3);
-    assert_eq!(broker.topic("all").open().expect("there").config().as_ref(), &all);
-    // A builder that makes no sense finds what is there: its settings do not count.
-    assert_eq!(broker.topic("t").partitions(0).open().expect("there").id(), id);
+    assert_eq!(broker.topic("all").open().expect("opened").config().as_ref(), &all);
+    // `open` ignores the builder's settings, even invalid ones.
+    assert_eq!(broker.topic("t").partitions(0).open().expect("opened").id(), id);
 }
 
 #[test]
-fn a_setting_outside_its_limits_is_refused_with_name_value_and_limit_and_nothing_is_made() {
+fn invalid_setting_is_rejected_with_name_value_and_limit() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = || broker.topic("t");
     let cases = [
@@ -93,7 +93,7 @@ fn a_setting_outside_its_limits_is_refused_with_name_value_and_limit_and_nothing
 }
 
 #[test]
-fn names_keep_kafkas_grammar_and_those_of_the_broker_are_refused() {
+fn topic_names_follow_kafka_rules_and_internal_prefix_is_rejected() {
     let broker = Broker::in_memory().expect("a broker");
     let long = "x".repeat(249);
     for good in ["a", "A.b_c-9", "_x", "...", &long] {
@@ -113,10 +113,10 @@ fn names_keep_kafkas_grammar_and_those_of_the_broker_are_refused() {
 }
 
 #[test]
-fn the_list_of_topics_is_in_order_and_shows_the_brokers_own() {
+fn topic_list_is_sorted_and_includes_internal_topics() {
     let broker = Broker::in_memory().expect("a broker");
     for name in ["b", "a", "a.b", "C"] {
-        broker.topic(name).create().expect("new");
+        broker.topic(name).create().expect("created");
     }
     assert_eq!(names(&broker), ["C", "a", "a.b", "b"]);
     broker.consumer("g", Start::Earliest).topics(["a"]).build().expect("a consumer");
@@ -124,16 +124,16 @@ fn the_list_of_topics_is_in_order_and_shows_the_brokers_own() {
 }
 
 #[test]
-fn partitions_have_offsets_and_metrics_of_their_own_and_others_are_unknown() {
+fn each_partition_has_own_offsets_and_metrics() {
     let broker = Broker::in_memory().expect("a broker");
-    let topic = broker.topic("t").partitions(3).create().expect("new");
+    let topic = broker.topic("t").partitions(3).create().expect("created");
     let mut producer = quick(&topic);
     for (partition, count) in [(0, 1), (2, 3)] {
         for _ in 0..count {
             producer.send(Record::new("v").partition(partition)).expect("sent");
         }
     }
-    let ranges: Vec<_> = (0..3).map(|partition| topic.offsets(partition).expect("there")).collect();
+    let ranges: Vec<_> = (0..3).map(|partition| topic.offsets(partition).expect("the partition exists")).collect();
     assert_eq!(ranges, [0..1, 0..0, 0..3]);
     let appended = topic.metrics();
     assert_eq!(appended.iter().map(|of| of.records_appended).collect::<Vec<_>>(), [1, 0, 3]);
@@ -146,10 +146,10 @@ fn partitions_have_offsets_and_metrics_of_their_own_and_others_are_unknown() {
 }
 
 #[test]
-fn a_topic_is_there_after_a_power_cut_once_it_was_made() {
+fn created_topic_survives_power_cut() {
     let fs = machine();
     let broker = open_on(&fs);
-    let topic = broker.topic("t").partitions(2).segment_bytes(SMALL).create().expect("new");
+    let topic = broker.topic("t").partitions(2).segment_bytes(SMALL).create().expect("created");
     let after = open_on(&fs.crash(0));
     let found = after.topic("t").open().expect("still there");
     assert_eq!((found.id(), found.config()), (topic.id(), topic.config()));
@@ -158,13 +158,13 @@ fn a_topic_is_there_after_a_power_cut_once_it_was_made() {
 }
 
 #[test]
-fn a_topic_that_could_not_be_made_is_not_there_and_can_be_made_later() {
+fn failed_create_leaves_no_topic_and_can_be_retried() {
     for kind in [OpKind::CreateDir, OpKind::Create, OpKind::SyncDir, OpKind::Rename, OpKind::WriteAt] {
         for fault in [FaultKind::Eio, FaultKind::Enospc] {
             let fs = machine();
             let broker = open_on(&fs);
             fs.fail(Fault::forever(fault).only(kind));
-            let refusal = broker.topic("t").create().expect_err("the disk says no");
+            let refusal = broker.topic("t").create().expect_err("injected I/O error");
             let is_known = matches!(&refusal, Error::Io { .. } | Error::StorageFull { .. });
             assert!(is_known, "{kind:?} {fault:?}: {refusal:?}");
             assert_eq!(names(&broker), [""; 0], "{kind:?} {fault:?}");
@@ -179,7 +179,7 @@ fn a_topic_that_could_not_be_made_is_not_there_and_can_be_made_later() {
 }
 
 #[test]
-fn a_full_disk_is_said_as_such_when_a_topic_is_made() {
+fn create_on_full_disk_returns_storage_full() {
     for kind in [OpKind::CreateDir, OpKind::Create, OpKind::Allocate, OpKind::SetLen, OpKind::WriteAt] {
         let fs = machine();
         let broker = open_on(&fs);
@@ -192,10 +192,10 @@ fn a_full_disk_is_said_as_such_when_a_topic_is_made() {
 // ── Altered while in use ──
 
 #[test]
-fn settings_are_altered_for_those_who_have_the_topic_open_and_stay_so() {
+fn alter_applies_to_open_handles_and_is_durable() {
     let fs = machine();
     let broker = open_on(&fs);
-    let topic = broker.topic("t").segment_bytes(SMALL).max_message_bytes(16_000).create().expect("new");
+    let topic = broker.topic("t").segment_bytes(SMALL).max_message_bytes(16_000).create().expect("created");
     let mut producer = topic.producer().expect("a producer");
     let value = vec![b'x'; 20_000];
     let refused = producer.send(Record::new(&value).key(b"k")).expect_err("too large");
@@ -206,9 +206,10 @@ fn settings_are_altered_for_those_who_have_the_topic_open_and_stay_so() {
         (config.flush_interval, config.cleanup_policy) = (None, CleanupPolicy::CompactAndDelete);
     };
     topic.alter(alter).expect("altered");
-    producer.send(Record::new(&value).key(b"k")).expect("it is taken by a producer that was there before");
-    let sizes =
-        || segments(&fs, &topic).iter().map(|path| fs.read_file(path).expect("there").len()).collect::<Vec<_>>();
+    producer.send(Record::new(&value).key(b"k")).expect("the existing producer uses the new limit");
+    let sizes = || {
+        segments(&fs, &topic).iter().map(|path| fs.read_file(path).expect("the file exists").len()).collect::<Vec<_>>()
+    };
     for _ in 0..3 {
         producer.send(Record::new(&value).key(b"k")).expect("sent");
     }
@@ -225,14 +226,14 @@ fn settings_are_altered_for_those_who_have_the_topic_open_and_stay_so() {
 }
 
 #[test]
-fn a_batch_from_before_the_limits_were_lowered_is_taken_whole() {
+fn batch_buffered_before_limits_were_lowered_is_accepted() {
     let broker = Broker::in_memory().expect("a broker");
-    let topic = broker.topic("t").segment_bytes(1 << 20).create().expect("new");
+    let topic = broker.topic("t").segment_bytes(1 << 20).create().expect("created");
     let mut producer = topic.producer_builder().batch_bytes(200_000).acks(Acks::Appended).linger(FOR_EVER).build();
     let mut producer = producer.as_mut().expect("a producer").clone();
-    let held: Vec<_> = (0..20).map(|_| producer.send_nowait(Record::new(&[b'x'; 5_000])).expect("taken")).collect();
+    let held: Vec<_> = (0..20).map(|_| producer.send_nowait(Record::new(&[b'x'; 5_000])).expect("accepted")).collect();
     topic.alter(|config| (config.segment_bytes, config.max_message_bytes) = (SMALL, 16_000)).expect("altered");
-    // Into the segment that is there, and into one that has to be begun for it.
+    // Fills the existing segment, so that a new segment has to be created for the buffered batch.
     let mut filler = quick(&topic);
     for _ in 0..70 {
         filler.send(Record::new(&[b'y'; 14_000])).expect("sent");
@@ -250,9 +251,9 @@ fn a_batch_from_before_the_limits_were_lowered_is_taken_whole() {
 }
 
 #[test]
-fn what_may_not_be_altered_is_refused_and_nothing_changes() {
+fn invalid_alter_is_rejected_and_changes_nothing() {
     let broker = Broker::in_memory().expect("a broker");
-    let topic = broker.topic("t").partitions(3).create().expect("new");
+    let topic = broker.topic("t").partitions(3).create().expect("created");
     let before = topic.config();
     type Change = fn(&mut TopicConfig);
     let cases: [(Change, &str); 4] = [
@@ -273,7 +274,7 @@ fn what_may_not_be_altered_is_refused_and_nothing_changes() {
 }
 
 #[test]
-fn a_topic_that_cannot_be_altered_goes_on_as_it_was() {
+fn io_error_in_alter_leaves_topic_unchanged() {
     for kind in [OpKind::Create, OpKind::WriteAt, OpKind::SyncData, OpKind::Rename, OpKind::SyncDir, OpKind::CreateDir]
     {
         let fs = machine();
@@ -285,7 +286,7 @@ fn a_topic_that_cannot_be_altered_goes_on_as_it_was() {
             config.partitions = 2;
             config.retention = Retention::bytes(7);
         };
-        topic.alter(change).expect_err("the disk says no");
+        topic.alter(change).expect_err("injected I/O error");
         assert_eq!((topic.config(), topic.metrics().len()), (before, 1), "{kind:?}");
         fs.heal();
         topic.producer().expect("a producer").send(Record::new("v0")).expect("sent");
@@ -299,10 +300,10 @@ fn a_topic_that_cannot_be_altered_goes_on_as_it_was() {
 }
 
 #[test]
-fn a_topic_that_could_not_be_made_leaves_nothing_on_the_disk() {
+fn failed_create_leaves_no_files() {
     for kind in [OpKind::Create, OpKind::WriteAt, OpKind::SyncData, OpKind::Rename, OpKind::SyncDir, OpKind::CreateDir]
     {
-        // Each of the operations of that kind once, for as long as there is one.
+        // Fails each operation of this kind in turn, until the creation succeeds.
         for at in 0.. {
             let fs = machine();
             let broker = open_on(&fs);
@@ -325,10 +326,10 @@ fn a_topic_that_could_not_be_made_leaves_nothing_on_the_disk() {
 }
 
 #[test]
-fn partitions_that_are_added_are_found_by_producers_that_were_there() {
+fn existing_producer_uses_added_partitions() {
     let fs = machine();
     let broker = open_on(&fs);
-    let topic = broker.topic("t").segment_bytes(SMALL).create().expect("new");
+    let topic = broker.topic("t").segment_bytes(SMALL).create().expect("created");
     let mut producer = quick(&topic);
     let mut consumer = reader(&topic);
     producer.send(Record::new("v0")).expect("sent");
@@ -343,7 +344,7 @@ fn partitions_that_are_added_are_found_by_producers_that_were_there() {
     assert_eq!(producer.send(Record::new("v").partition(4)).expect("sent").offset, 1);
     let refused = producer.send(Record::new("v").partition(5)).expect_err("0 to 4");
     assert!(matches!(*refused.error, Error::UnknownPartition { partitions: 5, .. }), "{refused}");
-    assert_eq!(drain(&mut consumer).len(), 2, "one that reads goes on with what it reads");
+    assert_eq!(drain(&mut consumer).len(), 2, "Topic::consumer keeps its original partitions");
     assert_eq!(values(&topic).len(), 7);
     topic.producer().expect("a producer").flush().expect("flushed");
     drop((producer, consumer, topic));
@@ -353,9 +354,9 @@ fn partitions_that_are_added_are_found_by_producers_that_were_there() {
 }
 
 #[test]
-fn who_alters_at_the_same_time_loses_nothing_of_the_other() {
+fn concurrent_alters_lose_no_update() {
     let broker = Broker::in_memory().expect("a broker");
-    let topic = broker.topic("t").create().expect("new");
+    let topic = broker.topic("t").create().expect("created");
     let add = |times: u64| {
         let topic = topic.clone();
         thread::spawn(move || {
@@ -371,7 +372,7 @@ fn who_alters_at_the_same_time_loses_nothing_of_the_other() {
         joined("both have altered", adding);
     }
     assert_eq!(topic.config().retention.records, Some(100));
-    // One that begins while another is deciding: that one decides again, on what it has come to.
+    // If another `alter` completes while the closure runs, the closure runs again on the new configuration.
     let mut times = 0;
     let change = |config: &mut TopicConfig| {
         times += 1;
@@ -385,13 +386,13 @@ fn who_alters_at_the_same_time_loses_nothing_of_the_other() {
     assert_eq!((times, config.disk_priority, config.retention.records), (2, 7, Some(101)));
 }
 
-// ── Deleted ──
+// ── Deletion ──
 
 #[test]
-fn a_deleted_topic_is_gone_for_everybody_who_has_it_and_its_files_with_it() {
+fn delete_removes_files_and_fails_all_open_handles() {
     let fs = machine();
     let broker = open_on(&fs);
-    let topic = broker.topic("t").segment_bytes(SMALL).partitions(2).create().expect("new");
+    let topic = broker.topic("t").segment_bytes(SMALL).partitions(2).create().expect("created");
     let kept = small_topic(&broker, "kept");
     quick(&kept).send(Record::new("v0")).expect("sent");
     let mut producer = topic.producer().expect("a producer");
@@ -401,7 +402,7 @@ fn a_deleted_topic_is_gone_for_everybody_who_has_it_and_its_files_with_it() {
     let mut consumer = topic.consumer(Start::Earliest).max_poll_records(1).build().expect("a consumer");
     let lent = consumer.poll(Duration::ZERO).expect("a poll").expect("a record");
     let mut holding = patient(&topic, Acks::Synced);
-    let ticket = holding.send_nowait(Record::new("held").partition(0)).expect("taken");
+    let ticket = holding.send_nowait(Record::new("held").partition(0)).expect("accepted");
 
     broker.delete_topic("t").expect("deleted");
     assert_eq!(names(&broker), ["kept"]);
@@ -415,7 +416,7 @@ fn a_deleted_topic_is_gone_for_everybody_who_has_it_and_its_files_with_it() {
     assert!(is_told(&refused.error), "{refused}");
     let record = refused.record.expect("it comes back");
     assert_eq!(record.value.as_deref(), Some(&b"held"[..]));
-    assert_eq!(lent.iter().next().expect("one").value(), &[b'x'; 14_000][..], "what was lent has changed");
+    assert_eq!(lent.iter().next().expect("a record").value(), &[b'x'; 14_000][..], "the borrowed record changed");
     drop(lent);
     assert!(is_told(&consumer.poll(PATIENCE).expect_err("deleted")));
     for refusal in [
@@ -433,7 +434,7 @@ fn a_deleted_topic_is_gone_for_everybody_who_has_it_and_its_files_with_it() {
     }
     assert!(matches!(broker.delete_topic("__consumer_offsets"), Err(Error::InvalidName(_))));
 
-    // Under the same name another topic, with which those who had the old one have nothing to do.
+    // A new topic with the same name is unrelated to the old handles.
     let anew = small_topic(&broker, "t");
     assert_ne!(anew.id(), topic.id());
     assert_eq!(quick(&anew).send(Record::new("new")).expect("sent").offset, 0);
@@ -451,7 +452,7 @@ fn a_deleted_topic_is_gone_for_everybody_who_has_it_and_its_files_with_it() {
 }
 
 #[test]
-fn threads_and_tasks_that_wait_for_a_topic_hear_that_it_was_deleted() {
+fn delete_wakes_waiting_polls_with_error() {
     let dir = directory();
     let broker = open_dir(dir.path());
     let topic = small_topic(&broker, "t");
@@ -470,14 +471,16 @@ fn threads_and_tasks_that_wait_for_a_topic_hear_that_it_was_deleted() {
         assert!(matches!(told, Error::TopicDeleted { .. }), "{told}");
     }
     until("the task is woken", || woken.times() > 0);
-    let Poll::Ready(told) = polling.as_mut().poll(&mut Context::from_waker(&waker)) else { panic!("it waits on") };
+    let Poll::Ready(told) = polling.as_mut().poll(&mut Context::from_waker(&waker)) else {
+        panic!("the poll is still pending")
+    };
     assert!(matches!(told, Err(Error::TopicDeleted { .. })));
     let refused = block_on(async { topic.producer().map(drop) }).expect_err("deleted");
     assert!(matches!(refused, Error::TopicDeleted { .. }));
 }
 
 #[test]
-fn a_producer_beside_a_deletion_is_refused_or_was_there_before_it() {
+fn sends_racing_with_delete_end_with_topic_deleted() {
     for _ in 0..20 {
         let dir = directory();
         let broker = open_dir(dir.path());
@@ -501,12 +504,16 @@ fn a_producer_beside_a_deletion_is_refused_or_was_there_before_it() {
             let told = joined("the sender ends", sender);
             assert!(matches!(*told, Error::TopicDeleted { .. }), "{told}");
         }
-        assert_eq!(std::fs::read_dir(dir.path().join("topics")).expect("there").count(), 0, "something is left");
+        assert_eq!(
+            std::fs::read_dir(dir.path().join("topics")).expect("the directory exists").count(),
+            0,
+            "something is left"
+        );
     }
 }
 
 #[test]
-fn a_topic_whose_deletion_fails_is_there_as_it_was_or_taken_for_deleted_until_the_next_open() {
+fn failed_delete_leaves_topic_intact_or_deleted() {
     for kind in [OpKind::Create, OpKind::WriteAt, OpKind::SyncData, OpKind::Rename, OpKind::SyncDir] {
         for times in [Fault::once, Fault::forever] {
             let fs = machine();
@@ -514,7 +521,7 @@ fn a_topic_whose_deletion_fails_is_there_as_it_was_or_taken_for_deleted_until_th
             let topic = small_topic(&broker, "t");
             topic.producer().expect("a producer").send(Record::new("v0")).expect("sent");
             fs.fail(times(FaultKind::Eio).only(kind));
-            let refusal = broker.delete_topic("t").expect_err("the disk says no");
+            let refusal = broker.delete_topic("t").expect_err("injected I/O error");
             assert!(matches!(refusal, Error::Io { .. }), "{refusal}");
             fs.heal();
             let sent = topic.producer().and_then(|mut producer| Ok(producer.send(Record::new("v1"))?));
@@ -522,8 +529,8 @@ fn a_topic_whose_deletion_fails_is_there_as_it_was_or_taken_for_deleted_until_th
                 |fs: &headwater::fs::Simulated| open_on(fs).topic("t").open().map(|topic| (topic.id(), values(&topic)));
             for fs in [fs.crash(0), fs.crash(1), fs.kill()] {
                 match (&sent, found(&fs)) {
-                    // Acked, so it is there whatever happens.
-                    (Ok(_), found) => assert_eq!(found.expect("there"), (topic.id(), vec!["v0".into(), "v1".into()])),
+                    // The record was acked, so it must survive any crash.
+                    (Ok(_), found) => assert_eq!(found.expect("exists"), (topic.id(), vec!["v0".into(), "v1".into()])),
                     (Err(error), found) => {
                         assert!(matches!(error, Error::TopicDeleted { .. }), "{kind:?}: {error}");
                         let is_whole = found.as_ref().is_ok_and(|(_, values)| values == &["v0"]);
@@ -536,7 +543,7 @@ fn a_topic_whose_deletion_fails_is_there_as_it_was_or_taken_for_deleted_until_th
 }
 
 #[test]
-fn what_a_deletion_could_not_remove_is_removed_at_the_next_open() {
+fn files_left_by_delete_are_removed_at_next_open() {
     let fs = machine();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
@@ -552,17 +559,17 @@ fn what_a_deletion_could_not_remove_is_removed_at_the_next_open() {
     for fs in [fs.crash(0), fs.kill()] {
         let broker = open_on(&fs);
         assert_eq!((names(&broker), is_left(&fs)), (vec![], false));
-        // Also when the file that lists them is written again.
+        // The next rewrite of the metadata file also drops the entry for the deleted topic.
         small_topic(&broker, "u");
-        let text = String::from_utf8(fs.read_file(format!("{DATA}/meta")).expect("there")).expect("text");
+        let text = String::from_utf8(fs.read_file(format!("{DATA}/meta")).expect("the file exists")).expect("text");
         assert!(!text.contains("deleted"), "{text}");
     }
 }
 
-// ── Limits, and on demand ──
+// ── Topic limit and auto-creation ──
 
 #[test]
-fn there_are_no_more_topics_than_there_may_be_and_the_brokers_own_do_not_count() {
+fn max_topics_is_enforced_and_excludes_internal_topics() {
     let fs = machine();
     let broker = builder_on(&fs).max_topics(2).open().expect("a broker");
     for name in ["a", "b"] {
@@ -573,17 +580,17 @@ fn there_are_no_more_topics_than_there_may_be_and_the_brokers_own_do_not_count()
         let refusal = refusal.expect_err("a third");
         assert!(matches!(&refusal, Error::TooManyTopics { topic, limit: 2 } if topic == "c"), "{refusal}");
     }
-    broker.topic("a").open_or_create().expect("there already");
+    broker.topic("a").open_or_create().expect("already exists");
     broker.delete_topic("b").expect("deleted");
     broker.topic("c").create().expect("allowed again");
-    // Those that are there stay, whatever the limit is later.
+    // Existing topics stay available if the limit is lowered.
     close(broker);
     let broker = builder_on(&fs).max_topics(0).open().expect("a broker");
-    broker.topic("c").open().expect("there");
+    broker.topic("c").open().expect("opened");
 }
 
 #[test]
-fn a_topic_is_made_on_demand_only_where_that_was_asked_for() {
+fn topics_are_auto_created_only_when_enabled() {
     let fs = machine();
     let consumer = |broker: &Broker, name: &str| {
         broker.consumer("g", Start::Earliest).topics([name]).build().map(|consumer| consumer.positions().len())
@@ -595,7 +602,7 @@ fn a_topic_is_made_on_demand_only_where_that_was_asked_for() {
     let mut three = config.clone();
     three.partitions = 3;
     let broker = builder_on(&fs).create_topics_on_demand(three).max_topics(1).open().expect("a broker");
-    assert!(matches!(broker.topic("t").open(), Err(Error::UnknownTopic { .. })), "opening is no demand");
+    assert!(matches!(broker.topic("t").open(), Err(Error::UnknownTopic { .. })), "open does not auto-create");
     assert!(matches!(consumer(&broker, "__t"), Err(Error::InvalidName(_))));
     assert_eq!(consumer(&broker, "t").expect("made"), 3);
     assert!(matches!(consumer(&broker, "u"), Err(Error::TooManyTopics { .. })));

@@ -18,7 +18,7 @@ fn max_lag_overrides_the_dirty_ratio() {
         let broker = builder.open().expect("opens");
         let mut config = eager();
         (config.min_dirty_percent, config.max_compaction_lag) = (100, Some(HOUR));
-        let topic = broker.topic("t").config(config).create().expect("new");
+        let topic = broker.topic("t").config(config).create().expect("created");
         roll(&topic);
         assert_eq!(housekeep(&broker).segments_compacted, 1, "from now on a part of the log is clean");
 
@@ -43,7 +43,7 @@ fn max_lag_holds_for_segments_without_a_usable_timestamp() {
         let broker = builder.open().expect("opens");
         let mut config = eager();
         (config.min_dirty_percent, config.max_compaction_lag) = (100, Some(HOUR));
-        let topic = broker.topic("t").config(config).create().expect("new");
+        let topic = broker.topic("t").config(config).create().expect("created");
         let mut producer = topic.producer().expect("a producer");
         for round in 0..3 {
             // Four records fill a segment.
@@ -64,7 +64,7 @@ fn min_lag_counts_from_the_append_for_records_without_a_usable_timestamp() {
         let mut config = eager();
         config.min_compaction_lag = HOUR;
         let broker = builder.open().expect("opens");
-        let topic = broker.topic("t").config(config).create().expect("new");
+        let topic = broker.topic("t").config(config).create().expect("created");
         let mut producer = topic.producer().expect("a producer");
         for _ in 0..5 {
             producer.send(Record::new(&[0; 15_000]).key("k").timestamp(timestamp)).expect("sent");
@@ -82,7 +82,7 @@ fn min_lag_counts_from_the_append_for_records_without_a_usable_timestamp() {
 }
 
 #[test]
-fn a_tombstone_expires_after_a_crash_although_nothing_is_written() {
+fn tombstone_expires_after_crash_without_new_writes() {
     let fs = machine();
     let (clock, builder) = clocked(&fs);
     let broker = builder.open().expect("opens");
@@ -101,12 +101,12 @@ fn a_tombstone_expires_after_a_crash_although_nothing_is_written() {
 }
 
 #[test]
-fn an_expired_tombstone_does_not_make_the_dirty_part_due() {
+fn expired_tombstone_does_not_trigger_compaction_of_dirty_records() {
     let (clock, builder) = clocked(&machine());
     let broker = builder.open().expect("opens");
     let mut config = eager();
     config.min_dirty_percent = 100;
-    let topic = broker.topic("t").config(config).create().expect("new");
+    let topic = broker.topic("t").config(config).create().expect("created");
     topic.producer().expect("a producer").send(Record::tombstone("k")).expect("sent");
     roll(&topic);
     housekeep(&broker);

@@ -139,7 +139,7 @@ impl Fixture {
         self.batches().iter().filter(|batch| !batch.is_empty).map(|batch| batch.offset).collect()
     }
 
-    /// Lets time pass, runs housekeeping, and returns what is [stored](Self::stored) then.
+    /// Advances the clock, runs housekeeping, and returns the [stored](Self::stored) offsets.
     fn after(&self, time: Duration) -> Vec<u64> {
         self.clock.advance(time);
         housekeep(&self.broker);
@@ -169,7 +169,7 @@ fn aborted_records_are_removed_and_supersede_nothing() {
 }
 
 #[test]
-fn a_marker_stays_until_its_records_are_gone_and_delete_retention_has_passed() {
+fn marker_is_removed_after_its_records_and_delete_retention() {
     let log = Fixture::new();
     let (a, commit) = (log.put(1, "a"), log.commit(1));
     let (_, abort) = (log.put(1, "a"), log.abort(1));
@@ -178,16 +178,24 @@ fn a_marker_stays_until_its_records_are_gone_and_delete_retention_has_passed() {
     let log = log.restart();
     assert_eq!(log.after(Duration::from_millis(1)), [a, commit], "nothing more was written");
     let last = log.batches().pop().expect("a batch");
-    assert_eq!((last.offset, last.attributes, last.producer_id), (abort, 0, -1), "it takes clients to the log end");
+    assert_eq!(
+        (last.offset, last.attributes, last.producer_id),
+        (abort, 0, -1),
+        "an empty batch lets clients reach the log end"
+    );
     assert_eq!(log.after(100 * HOUR), [a, commit]);
 
     let newer = log.plain("a");
-    assert_eq!(log.after(SEGMENT_AGE), [commit, newer], "the marker's time starts when its last record goes");
+    assert_eq!(
+        log.after(SEGMENT_AGE),
+        [commit, newer],
+        "the marker's retention starts when its last record is removed"
+    );
     assert_eq!(log.after(HOUR), [newer]);
 }
 
 #[test]
-fn a_committed_tombstone_deletes_its_key_and_then_goes_with_its_marker() {
+fn committed_tombstone_deletes_key_and_expires_before_its_marker() {
     let log = Fixture::new();
     log.plain("a");
     let (tombstone, commit) = (log.delete(1, "a"), log.commit(1));
@@ -197,7 +205,7 @@ fn a_committed_tombstone_deletes_its_key_and_then_goes_with_its_marker() {
 }
 
 #[test]
-fn compaction_stops_before_an_open_transaction_and_resumes_when_it_ends() {
+fn compaction_stops_at_open_transaction_until_it_ends() {
     for is_committed in [true, false] {
         let log = Fixture::new();
         let (_, a) = (log.plain("a"), log.plain("a"));
@@ -216,7 +224,7 @@ fn compaction_stops_before_an_open_transaction_and_resumes_when_it_ends() {
 }
 
 #[test]
-fn a_transaction_whose_marker_is_corrupt_does_not_take_the_outcome_of_the_next_one() {
+fn transaction_with_corrupt_marker_does_not_inherit_next_outcome() {
     let log = Fixture::new();
     let committed = log.put(1, "a");
     log.roll();
@@ -274,7 +282,7 @@ fn random_transactions_leave_the_last_committed_value_of_each_key() {
                 assert!(stored.contains(offset), "seed {seed}, step {step}: offset {offset} is not in {stored:?}");
             }
         }
-        // Superseded records go, then tombstones, then the markers of those.
+        // Compaction removes the superseded records, then the tombstones, then their transaction markers.
         log.after(HOUR);
         log.after(HOUR);
         let values = latest.values().filter(|(_, has_value)| *has_value).map(|(offset, _)| offset);

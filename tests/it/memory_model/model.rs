@@ -1,4 +1,4 @@
-//! What should be there: the values in order, and where each group and each member stands.
+//! The reference model: the values in order, and the position of each group and member.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -7,7 +7,7 @@ use headwater::{Keep, OnFull};
 
 use super::{Join, Kind, Setting};
 
-/// See the module's head. Readers and groups are numbered in the order in which they came.
+/// Expected state of a topic or queue. Readers and groups are numbered in the order in which they joined.
 pub(super) struct Model {
     pub(super) setting: Setting,
     /// The number of the value at each position.
@@ -16,7 +16,7 @@ pub(super) struct Model {
     groups: BTreeMap<usize, Group>,
     pub(super) members: BTreeMap<usize, Member>,
     next_group: usize,
-    /// Nothing below is there any more, where values are kept until they are consumed.
+    /// With `MemoryRetention::UntilConsumed`, the position below which all values have been dropped.
     consumed: u64,
 }
 
@@ -27,12 +27,12 @@ pub(super) struct Group {
     is_lossy: bool,
     /// Whether members claim before they read.
     is_shared: bool,
-    /// Left behind by members, or recalled from them.
+    /// Ranges that members left unread, or that were recalled from them.
     returned: Vec<Range<u64>>,
-    /// Missed, and not yet told; in order.
+    /// Missed ranges that no member has been notified of yet, in order.
     gaps: Vec<Range<u64>>,
     dropped: u64,
-    /// How far the last send may have moved the head when it dropped some more than it had to.
+    /// Highest position to which the last send may have moved the head, since it can drop more values than necessary.
     may_go_to: u64,
 }
 
@@ -43,7 +43,7 @@ pub(super) struct Member {
     pub(super) prefetch: u64,
 }
 
-/// What a reader is to answer.
+/// Expected result of a read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Answer {
     Nothing,
@@ -53,9 +53,9 @@ pub(super) enum Answer {
     Value(u64),
 }
 
-/// Values that are claimed at once, at most.
+/// Maximum number of values in one claim.
 const RUN_MAX: u64 = 256;
-/// Values that may be dropped although their places are not needed yet: this share of the ring.
+/// A send may drop up to `capacity / DROP_SHARE` values whose slots it does not need yet.
 const DROP_SHARE: u64 = 16;
 
 impl Model {
@@ -72,7 +72,7 @@ impl Model {
         self.sent.len() as u64
     }
 
-    /// The runs of a group's members, the empty ones left out.
+    /// Returns the non-empty claimed ranges of a group's members.
     fn runs(&self, group: usize) -> impl Iterator<Item = &Range<u64>> {
         self.members
             .values()
@@ -81,7 +81,7 @@ impl Model {
             .filter(|run| !run.is_empty())
     }
 
-    /// The lowest position that anybody may still read.
+    /// Returns the lowest position that any group may still read.
     pub(super) fn lowest(&self) -> Option<u64> {
         let of = |(id, group): (&usize, &Group)| {
             let held = self.runs(*id).chain(&group.returned).map(|range| range.start);
@@ -92,7 +92,7 @@ impl Model {
 
     // ── Sending ──
 
-    /// How many values there is room for.
+    /// Returns the number of free slots.
     pub(super) fn room(&self) -> u64 {
         // A lossy group holds only what its members have claimed.
         let firm = |(id, group): (&usize, &Group)| {
@@ -105,8 +105,8 @@ impl Model {
         firm.map_or(u64::MAX, |firm| (firm + self.setting.capacity).saturating_sub(self.end()))
     }
 
-    /// A place is asked for: makes lossy groups that stand in the way miss what they must. Where the place was not
-    /// given all the same, they may have missed it or not.
+    /// Models an attempt to reserve a slot: lossy groups miss the values that have to be overwritten. If the attempt
+    /// fails anyway, a group may or may not have missed them, so the model follows the observed counts in `dropped`.
     pub(super) fn reserve(&mut self, dropped: &BTreeMap<usize, u64>) {
         let is_given = self.room() > 0;
         let want = (self.end() + 1).saturating_sub(self.setting.capacity);
@@ -134,25 +134,26 @@ impl Model {
     }
 
     pub(super) fn accept(&mut self, number: u64, dropped: &BTreeMap<usize, u64>) {
-        assert!(self.room() > 0 && !self.is_closed, "{number} was accepted without room");
+        assert!(self.room() > 0 && !self.is_closed, "{number} was accepted by a full or closed ring");
         self.reserve(dropped);
         self.sent.push(number);
     }
 
-    /// What each group has missed by now, all together; by a little more than it had to, perhaps.
+    /// Adopts the observed total of missed values of each group, after checking that the excess over the necessary
+    /// minimum is within the allowed limit.
     pub(super) fn settle(&mut self, dropped: &BTreeMap<usize, u64>, what: &str) {
         for (id, group) in &mut self.groups {
             let more = dropped[id] - group.dropped;
             let may_go_to = std::mem::take(&mut group.may_go_to).max(group.head);
-            assert!(group.head + more <= may_go_to, "{what}: {more} values more than had to be were dropped");
+            assert!(group.head + more <= may_go_to, "{what}: {more} values were dropped unnecessarily");
             group.miss(group.head..group.head + more);
             group.head += more;
         }
     }
 
-    // ── Coming and going ──
+    // ── Joining and leaving ──
 
-    /// Adds a member; `position` is where it says it is.
+    /// Adds a member. `position` is the position that the real consumer reports.
     pub(super) fn join(&mut self, reader: usize, join: Join, position: Option<u64>, kept: u64, what: &str) {
         let is_queue = self.setting.kind == Kind::Queue;
         let found = self.groups.iter().find(|(_, group)| is_queue || join.group.is_some() && group.name == join.group);
@@ -162,8 +163,8 @@ impl Model {
                 let begin = position.expect("a topic's reader has a position");
                 let lowest = self.lowest();
                 match (join.from_oldest, lowest) {
-                    (false, _) => assert_eq!(begin, self.end(), "{what}: not with what is sent from now on"),
-                    (true, None) => assert_eq!(begin, self.end() - kept, "{what}: not with the oldest that is kept"),
+                    (false, _) => assert_eq!(begin, self.end(), "{what}: does not start at the end"),
+                    (true, None) => assert_eq!(begin, self.end() - kept, "{what}: does not start at the oldest value"),
                     (true, Some(lowest)) => {
                         let oldest = self.consumed.max(self.end().saturating_sub(self.setting.capacity));
                         assert!((oldest..=lowest).contains(&begin), "{what}: {begin} is not in {oldest}..={lowest}");
@@ -194,7 +195,7 @@ impl Model {
         self.consume();
     }
 
-    /// What members have taken ahead goes back.
+    /// Moves the prefetched values of all members back to the group.
     fn recall(&mut self, group: usize) {
         let members = self.members.values_mut().filter(|member| member.group == group && !member.run.is_empty());
         let runs: Vec<_> = members.map(|member| std::mem::replace(&mut member.run, 0..0)).collect();
@@ -207,8 +208,8 @@ impl Model {
 
     // ── Reading ──
 
-    /// How many values a reader claims at once, at most, if it asks for this many: where values may be dropped, it holds
-    /// one; who has a queue to itself claims what it sees.
+    /// Returns the largest claim of a reader that requests `most` values. A member of a lossy group claims one value.
+    /// The only consumer of a queue claims up to `RUN_MAX`.
     fn most(&self, reader: usize, most: u64) -> u64 {
         let group = self.members[&reader].group;
         let is_alone = self.setting.kind == Kind::Queue && self.members_of(group) == 1;
@@ -219,13 +220,13 @@ impl Model {
         self.members.values().filter(|member| member.group == group).count() as u64
     }
 
-    /// What a reader is to answer next.
+    /// Returns the expected result of the reader's next read.
     pub(super) fn next(&self, reader: usize) -> Answer {
         let member = &self.members[&reader];
         let group = &self.groups[&member.group];
         let lowest_returned = group.returned.iter().map(|range| range.start).min();
         let untold = group.untold();
-        // At the end, what another has taken ahead is recalled.
+        // After the close, values that another member has prefetched are recalled.
         let lowest_held = self.runs(member.group).map(|run| run.start).min().filter(|_| self.is_closed);
         match (lowest_returned, group.head < self.end()) {
             _ if !member.run.is_empty() => Answer::Value(member.run.start),
@@ -237,13 +238,13 @@ impl Model {
         }
     }
 
-    /// A reader was told of what its group missed.
+    /// Records that the reader was notified of the values that its group missed.
     pub(super) fn tell(&mut self, reader: usize) {
         let group = self.members[&reader].group;
         self.group_mut(group).gaps.clear();
     }
 
-    /// A reader that was to answer with a value has claimed it, and some more, if it was allowed so many.
+    /// Claims the next value for a reader that is due to receive one, and prefetches more up to the reader's limit.
     pub(super) fn claim(&mut self, reader: usize, most: u64) {
         let Member { group: id, run, .. } = &self.members[&reader];
         let (id, end) = (*id, self.end());
@@ -272,13 +273,13 @@ impl Model {
         }
     }
 
-    /// How many values a reader has in hand; `None` for a reader alone, who sees what it sees.
+    /// Returns the number of claimed and unread values of a reader, or `None` if its group reads without claiming.
     pub(super) fn in_hand(&self, reader: usize) -> Option<u64> {
         let member = &self.members[&reader];
         self.groups[&member.group].is_shared.then_some(member.run.end - member.run.start)
     }
 
-    /// A reader has read these.
+    /// Checks that `numbers` are the reader's next values, and advances its position.
     pub(super) fn read(&mut self, reader: usize, numbers: &[u64], what: &str) {
         let at = self.position(reader);
         let count = numbers.len() as u64;
@@ -295,14 +296,14 @@ impl Model {
         self.consume();
     }
 
-    /// Somebody read on, or left.
+    /// Advances `consumed` after a reader has read or left.
     fn consume(&mut self) {
         if self.setting.keep == Keep::UntilConsumed {
             self.consumed = self.consumed.max(self.lowest().unwrap_or(0));
         }
     }
 
-    // ── How it stands ──
+    // ── Expected status ──
 
     pub(super) fn position(&self, reader: usize) -> u64 {
         let member = &self.members[&reader];
@@ -317,14 +318,14 @@ impl Model {
         self.groups[&self.members[&reader].group].dropped
     }
 
-    /// Unread by any member of the group.
+    /// Returns the number of values that no member of the group has read.
     fn lag(&self, id: usize) -> u64 {
         let group = &self.groups[&id];
         let held = self.runs(id).chain(&group.returned).map(|range| range.end - range.start);
         held.sum::<u64>() + self.end() - group.head
     }
 
-    /// Name, members, lag and dropped of each group, in order.
+    /// Returns the name, member count, lag and dropped count of each group, sorted.
     pub(super) fn group_rows(&self) -> Vec<(Option<String>, usize, u64, u64)> {
         let row = |(id, group): (&usize, &Group)| {
             (group.name.map(str::to_owned), self.members_of(*id) as usize, self.lag(*id), group.dropped)
@@ -334,7 +335,7 @@ impl Model {
         rows
     }
 
-    /// How many values are alive in the ring: at least, and at most.
+    /// Returns the allowed range for the number of values that are alive in the ring.
     pub(super) fn alive(&mut self, kept: u64) -> Range<u64> {
         let unread = self.lowest().map_or(0, |lowest| self.end() - lowest);
         let (least, most) = match (self.setting.kind, self.setting.keep) {
@@ -344,12 +345,12 @@ impl Model {
             }
             (Kind::Topic, Keep::UntilOverwritten) => {
                 let all = self.end().min(self.setting.capacity);
-                // What comes too late for a closed topic takes its place's old value along.
+                // A send that a closed topic rejects may still drop the old value in its slot.
                 (if self.is_closed { unread } else { all }, all)
             }
             (Kind::Topic, Keep::UntilConsumed) if self.groups.is_empty() => {
-                // Nobody is there to consume: it is what a reader could begin with.
-                assert!(self.end() - kept >= self.consumed, "what was consumed is kept");
+                // Without groups, the live values are those that a new reader could start with.
+                assert!(self.end() - kept >= self.consumed, "a consumed value was kept");
                 self.consumed = self.end() - kept;
                 (kept, kept)
             }
@@ -370,7 +371,7 @@ impl Group {
         self.gaps.extend((!missed.is_empty()).then_some(missed));
     }
 
-    /// Values that were missed, of which no member was told.
+    /// Returns the number of missed values that no member has been notified of.
     fn untold(&self) -> u64 {
         self.gaps.iter().map(|gap| gap.end - gap.start).sum()
     }

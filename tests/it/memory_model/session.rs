@@ -1,4 +1,4 @@
-//! A topic or queue, and those who use it: runs steps on it and on the model.
+//! Runs each step on a real topic or queue and on the model, and compares the two.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -12,7 +12,7 @@ use crate::memory_support::{Load, Scales, expect_panic, new_queue, new_topic, po
 
 const PRODUCERS_MAX: usize = 3;
 const READERS_MAX: usize = 6;
-/// A shared group's member takes so many at once in a `poll`, at most.
+/// Maximum number of values that a member of a shared group claims in one `poll`.
 const POLL_MAX: u64 = 32;
 
 pub(super) fn run(setting: Setting, steps: &[Step]) {
@@ -35,7 +35,7 @@ enum Reader {
     Taker(QueueConsumer<Load>),
 }
 
-/// What became of one value.
+/// Outcome of sending one value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Sent {
     Yes,
@@ -53,7 +53,7 @@ struct Session {
     readers: BTreeMap<usize, Reader>,
     next_reader: usize,
     next_number: u64,
-    /// Somebody has waited for room.
+    /// Whether any send has waited for capacity.
     has_waited: bool,
 }
 
@@ -163,7 +163,7 @@ impl Session {
 
     // ── Sending ──
 
-    /// What becomes of a value where there is `room`.
+    /// Returns the expected outcome of a send when `room` slots are free.
     fn expected(&self, room: u64, would_wait: Sent) -> Sent {
         match (self.model.is_closed, room) {
             (true, _) => Sent::Closed,
@@ -234,7 +234,7 @@ impl Session {
             }
         }
         let left: Vec<_> = loads.iter().map(|load| load.number).collect();
-        assert_eq!(left, numbers[fit..], "{what}: what was not sent stays, in order");
+        assert_eq!(left, numbers[fit..], "{what}: unsent values stay in the batch, in order");
         let dropped = self.dropped();
         numbers[..fit].iter().for_each(|number| self.model.accept(*number, &dropped));
         if is_refused {
@@ -251,7 +251,7 @@ impl Session {
         match (panics, has_room) {
             (true, true) => expect_panic("no value", || producer.try_send_with(|| resume_unwind(Box::new("no value")))),
             (true, false) => {
-                let refusal = producer.try_send_with(|| unreachable!("there is no room"));
+                let refusal = producer.try_send_with(|| unreachable!("the ring is full"));
                 assert_eq!(refused(refusal), Sent::Full, "{what}");
             }
             (false, _) => {
@@ -321,7 +321,8 @@ impl Session {
                 ReadWay::Task => poll_once(consumer.recv_async()).transpose().map(|load| load.map(number)),
                 ReadWay::Iter => match consumer.try_iter().next() {
                     Some(value) => value.map(|load| Some(load.number)).map_err(RecvError::from),
-                    // It does not say which; the model knows, and is asked about the rest elsewhere.
+                    // The iterator returns `None` for both empty and closed. The other read methods check the
+                    // difference.
                     None if self.model.is_closed => Err(RecvError::Closed),
                     None => Ok(None),
                 },
@@ -337,13 +338,14 @@ impl Session {
         self.note_read(id, got, most, 1, what);
     }
 
-    /// A reader gave these values, of which it was to give at most `wanted`, and claimed at most `most` for it.
+    /// Checks the result of a read against the model. The read may return at most `wanted` values and claim at most
+    /// `most`.
     fn note_read(&mut self, id: usize, got: Result<Vec<u64>, RecvError>, most: u64, wanted: u64, what: &str) {
         let expected = self.model.next(id);
         match got {
             Ok(numbers) if numbers.is_empty() => assert_eq!(expected, Answer::Nothing, "{what}"),
             Ok(numbers) => {
-                assert!(matches!(expected, Answer::Value(_)), "{what}: {numbers:?} where it was to be {expected:?}");
+                assert!(matches!(expected, Answer::Value(_)), "{what}: got {numbers:?}, expected {expected:?}");
                 self.model.claim(id, most);
                 let count = numbers.len() as u64;
                 match self.model.in_hand(id) {
@@ -392,7 +394,7 @@ impl Session {
                 let visit = |load: &Load| {
                     numbers.push(load.number);
                     if numbers.len() == at {
-                        resume_unwind(Box::new("the visitor fails"));
+                        resume_unwind(Box::new("the callback panics"));
                     }
                 };
                 let polled = AssertUnwindSafe(|| consumer.poll(AT_ONCE, visit));
@@ -405,7 +407,7 @@ impl Session {
                 ManyWay::Batch { .. } | ManyWay::Poll | ManyWay::PollTask | ManyWay::Fail { .. },
             ) => {
                 let mut loads = Vec::new();
-                // A batch of a queue's is no larger than asked for.
+                // A queue consumer never returns more values than the requested batch size.
                 let max = usize::try_from(most.min(wanted)).unwrap_or(usize::MAX);
                 let got = taker.take_batch(&mut loads, max, AT_ONCE);
                 numbers.extend(loads.iter().map(|load| load.number));
@@ -415,7 +417,7 @@ impl Session {
             }
         };
         if let Ok(count) = got {
-            assert_eq!(count, numbers.len(), "{what}: how many it says");
+            assert_eq!(count, numbers.len(), "{what}: returned count");
         }
         self.note_read(id, got.map(|_| numbers), most, wanted, what);
     }
@@ -437,9 +439,9 @@ impl Session {
         self.model.read(id, &[lent], what);
     }
 
-    // ── How it stands ──
+    // ── Comparison with the model ──
 
-    /// How many values each group has missed, as its members say.
+    /// Returns the number of values that each group has missed, as the real consumers report it.
     fn dropped(&self) -> BTreeMap<usize, u64> {
         let of_queue = match &self.home {
             Home::Queue(queue) => Some((0, queue.metrics().groups[0].dropped)),
@@ -483,7 +485,7 @@ impl Session {
         }
     }
 
-    /// All that is left is read by who is there, and dropped with the last handle.
+    /// Closes the channel, drains it with the remaining readers, and checks that the last handle drops all values.
     fn end(mut self) {
         self.home.close();
         self.model.is_closed = true;
@@ -509,7 +511,7 @@ fn index(meant: usize, count: usize) -> Option<usize> {
     (count > 0).then(|| meant % count)
 }
 
-/// What became of a value, which comes back if it was not sent.
+/// Classifies the result of a send, and checks that a rejected value is the one that was sent.
 fn outcome(sent: Result<(), SendError<Load>>, number: u64) -> Sent {
     sent.map_or_else(
         |SendError { value, refused: reason }| {
