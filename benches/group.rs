@@ -24,25 +24,32 @@ use std::time::Duration;
 
 use divan::Bencher;
 
-use crate::config::Assignor;
-use crate::group::assignor::{Claim, assign};
-use crate::group::coordinator::{Coordinator, GroupState};
-use crate::group::member::{JoinSpec, MemberId};
-use crate::group::topics::{TopicIdPartition, TopicShape, Topics};
-use crate::types::{TopicId, TopicName};
+use crate::broker::group::assignor::{Claim, assign};
+use crate::broker::group::member::{JoinSpec, MemberId};
+use crate::broker::group::state_machine::{Coordinator, GroupState};
+use crate::broker::group::topic_metadata::{TopicIdPartition, TopicShape, Topics};
+use crate::common::config::Assignor;
+use crate::common::types::{TopicId, TopicName};
 
+// The measured code is private, so its files are compiled into this program. They use no logs, locks or threads.
 #[macro_use]
-#[path = "../src/seeded.rs"]
-mod seeded;
-
-#[path = "../src/config.rs"]
-mod config;
-#[path = "../src/error.rs"]
-mod error;
-#[path = "common/coordinator.rs"]
-mod group;
-#[path = "../src/types.rs"]
-mod types;
+#[path = "../src/common"]
+mod common {
+    #[macro_use]
+    mod seeded_bugs;
+    pub(crate) mod config;
+    pub(crate) mod error;
+    pub(crate) mod types;
+}
+#[path = "../src/broker"]
+mod broker {
+    pub(crate) mod group {
+        pub(crate) mod assignor;
+        pub(crate) mod member;
+        pub(crate) mod state_machine;
+        pub(crate) mod topic_metadata;
+    }
+}
 
 fn main() {
     divan::main();

@@ -11,25 +11,25 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use crate::auth::principal::Principal;
 use crate::batch::compression::packed::{CODECS, around, pack, pack_bytes};
 use crate::batch::header::{BATCH_LENGTH_AT, CRC_AT, HEADER_LEN, LENGTH_EXCLUDES, crc_of, put_field};
-use crate::batch::{BatchBuilder, BatchView, Compression, ProducerStamp, compression, foreign};
+use crate::batch::{BatchBuilder, BatchView, Compression, ProducerStamp, compression, validate};
 use crate::broker::Broker;
-use crate::config::{CleanupPolicy, Start, TopicConfig};
-use crate::fs::Simulated;
+use crate::broker::auth::principal::Principal;
+use crate::common::config::{CleanupPolicy, Start, TopicConfig};
+use crate::common::record::Record;
+use crate::common::types::Timestamp;
+use crate::kafka::context::{Host, Limits, Peer, PortSettings, Served, Session, Task};
+use crate::kafka::framing::{Connection, Refusal};
+use crate::kafka::handlers::{answer, served};
+use crate::kafka::protocol::messages::arbitrary::Known;
+use crate::kafka::protocol::messages::fuzz_client;
+use crate::kafka::protocol::messages::header::RequestHeader;
+use crate::kafka::protocol::wire::Reader;
 use crate::log::writer::Appending;
-use crate::network::connection::{Connection, Refusal};
-use crate::network::kafka::messages::client;
-use crate::network::kafka::messages::header::RequestHeader;
-use crate::network::kafka::messages::sample::Known;
-use crate::network::kafka::session::{Host, Limits, Peer, PortSettings, Served, Session, Task};
-use crate::network::kafka::wire::Reader;
-use crate::network::kafka::{answer, served};
-use crate::network::security::standing::Standing;
-use crate::record::Record;
-use crate::time::Clock;
-use crate::types::Timestamp;
+use crate::net::security::auth_state::Standing;
+use crate::platform::fs::Simulated;
+use crate::platform::time::Clock;
 
 /// A target's name, and what it does with an input.
 pub type Target = (&'static str, fn(&[u8]));
@@ -108,7 +108,7 @@ pub fn request(mut input: &[u8]) {
         let body = if is_raw || (*key, api_version) < (0, 3) {
             bytes.to_vec()
         } else {
-            client::body(*key, api_version, bytes, &known)
+            fuzz_client::body(*key, api_version, bytes, &known)
         };
         let header = RequestHeader { api_key: *key, api_version, correlation_id: 7, client_id: None };
         let session = Session::new(Arc::clone(&served_broker), Arc::clone(&port), Arc::clone(peer), "fuzzing".into());
@@ -116,7 +116,7 @@ pub fn request(mut input: &[u8]) {
         // One that waits for somebody else is left: its client has gone.
         let answered = now(answer(&session, &header, &mut reader));
         if let Some(Ok(Some(pieces))) = answered {
-            client::learn(*key, api_version, &pieces, &mut known);
+            fuzz_client::learn(*key, api_version, &pieces, &mut known);
         }
     }
     for name in broker.topics() {
@@ -136,7 +136,7 @@ fn known(broker: &Broker) -> Known {
     let ids = topics.map(|topic| topic.expect("created").id().0.to_be_bytes()).to_vec();
     // The first of each are what small numbers pick, and those are most.
     let words = ["t", "g", "tx", "consumer", "range", "", "c", "retention.ms", "cleanup.policy", "1", "uniform"];
-    let plain = client::batch(ProducerStamp::NONE, false);
+    let plain = fuzz_client::batch(ProducerStamp::NONE, false);
     let mut bytes = vec![
         plain.clone(),
         // What a member of a group says that wants `t`, and what its leader gives it.
@@ -208,7 +208,7 @@ pub fn batch(mut input: &[u8]) {
         let _ = view.verify();
         view.records().for_each(drop);
     }
-    let Ok(checked) = foreign::check(&mut bytes, &mut { usize::MAX }) else { return };
+    let Ok(checked) = validate::check(&mut bytes, &mut { usize::MAX }) else { return };
     let broker = Broker::in_memory().expect("it is in memory");
     let topic = broker.topic("t").create().expect("created");
     let partition = topic.partition(0).expect("it has one");

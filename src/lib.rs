@@ -394,150 +394,106 @@
 //! [`docs`]: [consuming and keeping](docs::consuming), [running a broker](docs::operations), [architecture](docs::architecture),
 //! [life of a record](docs::life_of_a_record), [guarantees](docs::guarantees), [how fast](docs::performance),
 //! [format on disk](mod@docs::format), [glossary](docs::glossary).
-// The doors of clippy.toml hold for what ships; tests, benches and examples use std as they like.
+// The library reaches files, clocks and sockets only through the abstractions that clippy.toml names. Tests, benches and
+// examples may use `std` directly.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
-// ── Words: plain data ──
+// The layers, from the bottom up. A module imports only from those declared before it; tests/tidy.rs checks this.
 #[macro_use]
-mod seeded;
-pub(crate) mod types;
-pub(crate) mod error;
-pub(crate) mod record;
-pub mod codec;
-pub mod config;
-
-// ── Machine: the only doors to the platform ──
-pub(crate) mod sync;
-pub mod time;
-pub mod fs;
-pub(crate) mod metrics;
+pub(crate) mod common;
 #[macro_use]
-mod trace;
-
-// ── Mechanisms: bytes, memory, files; no topics here ──
+pub(crate) mod platform;
 pub(crate) mod batch;
 pub(crate) mod ring;
 pub(crate) mod storage;
-
-// ── Logs: ordered records with offsets ──
 pub mod memory;
-pub(crate) mod alert;
 pub(crate) mod log;
-pub(crate) mod isolation;
-
-// ── Broker: names, rules, coordination ──
-pub(crate) mod auth;
-pub(crate) mod quota;
-pub(crate) mod producer_state;
-pub(crate) mod submission;
-#[cfg(feature = "network")]
-pub(crate) mod parcel;
-pub(crate) mod replication;
-pub(crate) mod partition;
-pub(crate) mod meta;
-pub(crate) mod housekeeper;
-pub(crate) mod topic;
-pub(crate) mod data_dir;
-pub(crate) mod backup;
-pub(crate) mod registry;
-pub(crate) mod topic_builder;
-pub(crate) mod journal;
-pub(crate) mod ledger;
-pub(crate) mod acls;
-pub(crate) mod quotas;
-pub(crate) mod group;
-pub(crate) mod attachment;
 pub(crate) mod broker;
-pub mod inspect;
-
-// ── Clients ──
-pub(crate) mod producer;
-pub(crate) mod consumer;
-pub(crate) mod typed;
-pub(crate) mod queue;
-pub(crate) mod admin;
-pub(crate) mod snapshot;
-
-// ── Network: feature `network` ──
+pub(crate) mod clients;
+pub(crate) mod monitoring;
 #[cfg(feature = "network")]
-pub(crate) mod network;
-
-// ── Face ──
+pub(crate) mod net;
+#[cfg(feature = "network")]
+pub(crate) mod kafka;
+#[cfg(feature = "network")]
+pub(crate) mod server;
+#[cfg(feature = "network")]
+pub(crate) mod cluster;
+#[cfg(feature = "dashboard")]
+pub(crate) mod dashboard;
 pub mod docs;
-#[cfg(all(test, feature = "network"))]
-mod atomic_tests;
-#[cfg(all(test, feature = "network"))]
-mod foreign_tests;
-#[cfg(all(test, target_os = "linux", not(miri)))]
-mod fork_tests;
-// What the targets of fuzz/ run; only builds for them have it.
+#[cfg(test)]
+mod tests;
+// Entry points for the targets in fuzz/.
 #[cfg(all(fuzzing, feature = "network"))]
 #[doc(hidden)]
 pub mod fuzzing;
-#[cfg(test)]
-mod journal_tests;
-#[cfg(all(test, feature = "network"))]
-mod ledger_tests;
-#[cfg(test)]
-mod offsets_tests;
 
-pub use acls::Acls;
-pub use admin::{GroupDescription, GroupHandle, GroupListing, GroupMember, GroupOffset};
-pub use alert::{Alert, GroupLimit};
-pub use attachment::ClientSnapshot;
-pub use auth::{
+pub use batch::Headers;
+pub use broker::auth::{
     Acl, Action, Authorizer, NameMatch, Operation, Permission, Principal, Resource, ResourceKind, ResourcePattern,
 };
-pub use backup::BackupReport;
-pub use batch::Headers;
+pub use broker::backup::BackupReport;
+pub use broker::extensions::ClientSnapshot;
+pub use broker::group::state_machine::GroupState;
+pub use broker::state_store::acls::Acls;
+pub use broker::topic::maintenance::Housekept;
 pub use broker::{Broker, BrokerBuilder};
-pub use config::{
+pub use clients::admin::{GroupDescription, GroupHandle, GroupListing, GroupMember, GroupOffset};
+pub use clients::consumer::{Batch, Consumer, ConsumerBuilder, ConsumerRecord, Event, Records, Revoked};
+pub use clients::consumer::{FailedRecord, ForEachKey, ForEachKeyError, KeyedReport, Stop};
+pub use common::config::{
     Acks, Assignor, CleanupPolicy, Keep, Layout, OnDamage, OnFull, OnThrottle, Retention, Start, TopicConfig,
     Visibility, WaitStrategy,
 };
-pub use consumer::{Batch, Consumer, ConsumerBuilder, ConsumerRecord, Event, Records, Revoked};
-pub use consumer::{FailedRecord, ForEachKey, ForEachKeyError, KeyedReport, Stop};
-pub use error::{Damage, Error, Result};
-pub use group::coordinator::GroupState;
-pub use housekeeper::Housekept;
-pub use isolation::IsolationLevel;
-pub use metrics::{PartitionMetrics, PortMetrics};
+pub use common::error::{Damage, Error, Result};
+pub use log::alert::{Alert, GroupLimit};
+pub use log::isolation::IsolationLevel;
 #[cfg(feature = "tls")]
-pub use network::security::tls::{ClientAuth, Tls};
-// For the program `headwater` alone.
+pub use net::security::tls::{ClientAuth, Tls};
+pub use platform::counter::{PartitionMetrics, PortMetrics};
+// Used by the CLI. Not a stable API.
+pub use clients::inspect;
+#[cfg(feature = "network")]
+pub use cluster::{Cluster, ClusterHandle, ClusterStatus, MemberStatus, NodeBuilder, ShardStatus, VisitorBuilder};
+pub use common::{codec, config};
 #[cfg(feature = "cli")]
 #[doc(hidden)]
-pub use network::client;
+pub use kafka::client;
 #[cfg(feature = "network")]
-pub use network::{
-    Cluster, ClusterHandle, ClusterStatus, MemberStatus, MetricsPort, NodeBuilder, Port, PortBuilder, Sasl,
-    SaslMechanism, ShardStatus, User, Users, VisitorBuilder, fault,
-};
-// What tests/cluster runs simulated nodes with; nothing that is promised.
+pub use kafka::fault;
 #[cfg(feature = "network")]
-#[doc(hidden)]
-pub use network::simulation;
+pub use net::security::sasl::{Sasl, SaslMechanism};
 #[cfg(feature = "network")]
-pub use producer::atomic::{AtomicBatch, AtomicBatchError};
-pub use producer::{
+pub use net::security::users::{User, Users};
+pub use platform::{fs, time};
+#[cfg(feature = "network")]
+pub use server::{MetricsPort, Port, PortBuilder};
+// Used by tests/cluster to run simulated nodes. Not a stable API.
+pub use broker::auth::quota::{Quota, QuotaEntity};
+pub use broker::partition::producer_state::state::SEQUENCE_HEADER;
+pub use broker::state_store::quotas::Quotas;
+pub use broker::topic::builder::TopicBuilder;
+pub use broker::topic::handle::Topic;
+#[cfg(feature = "network")]
+pub use clients::producer::atomic::{AtomicBatch, AtomicBatchError};
+pub use clients::producer::{
     IdempotentProducer, KeyPartitioner, Partitioner, Producer, ProducerBuilder, RecordMetadata, SendBatchError, Stored,
     Ticket,
 };
-pub use producer_state::state::SEQUENCE_HEADER;
-pub use queue::{Backoff, Delivery, Queue, QueueBuilder, QueueMetrics};
-pub use quota::{Quota, QuotaEntity};
-pub use quotas::Quotas;
-pub use record::{Header, OwnedRecord, Record, RecordView, SendError, TicketError};
-pub use snapshot::{
+pub use clients::queue::{Backoff, Delivery, Queue, QueueBuilder, QueueMetrics};
+pub use clients::typed::{
+    DecodeError, TypedBatch, TypedConsumer, TypedConsumerRecord, TypedEvent, TypedProducer, TypedRecord, TypedRecords,
+    TypedTopic,
+};
+#[cfg(feature = "network")]
+#[doc(hidden)]
+pub use cluster::simulation;
+pub use common::record::{Header, OwnedRecord, Record, RecordView, SendError, TicketError};
+pub use common::types::{InvalidName, LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicName, TopicPartition};
+pub use monitoring::{
     DiskSnapshot, GroupPartition, GroupSnapshot, MemoryTopicSnapshot, PartitionSnapshot, PortSnapshot, QueueSnapshot,
     Snapshot, TopicSnapshot, Unready,
 };
 pub use storage::recovery::{Ended, RecoveryReport, TornTail};
 pub use storage::truncation::QuarantinedTail;
-pub use topic::Topic;
-pub use topic_builder::TopicBuilder;
-pub use typed::{
-    DecodeError, TypedBatch, TypedConsumer, TypedConsumerRecord, TypedEvent, TypedProducer, TypedRecord, TypedRecords,
-    TypedTopic,
-};
-pub use types::{InvalidName, LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicName, TopicPartition};

@@ -17,28 +17,24 @@ mod tree;
 use rust::{has_word, inline_modules, is_word, references, resolve, tokens};
 use tree::{Declared, Finding, Source, Tree, finding};
 
-/// What lib.rs groups its modules under, from the bottom up.
-const HEADINGS: [&str; 8] = ["Words", "Machine", "Mechanisms", "Logs", "Broker", "Clients", "Network", "Face"];
-
 /// Where the keyword may stand.
 const UNSAFE_HOMES: [&str; 2] = ["src/ring/", "src/storage/mmap.rs"];
 
-/// The longest file of src, the longest ARCHITECTURE.md, in lines.
-const SOURCE_LINES_MAX: usize = 900;
-const ARCHITECTURE_LINES_MAX: usize = 200;
+/// Maximum length of a file in `src`. Comment lines in Rust files do not count, so the limit never favours a short comment.
+const SOURCE_LINES_MAX: usize = 850;
 
 /// What the platform offers, and the files through which it is to be had. Files, clocks and sockets have their doors
-/// in clippy.toml; these are here because `crate::sync` re-exports the very types that are refused elsewhere.
+/// in clippy.toml; these are here because `crate::platform::sync` re-exports the very types that are refused elsewhere.
 const DOORS: [(&[&str], &[&str], &str); 4] = [
     // A `Clock` and a file's words lie outside every model and must stay plain memory under loom.
     (
         &["std", "sync", "atomic"],
-        &["src/sync.rs", "src/time.rs", "src/fs/", "src/storage/mmap.rs"],
-        "atomics come through crate::sync",
+        &["src/platform/sync.rs", "src/platform/time.rs", "src/platform/fs/", "src/storage/mmap.rs"],
+        "atomics come through crate::platform::sync",
     ),
-    (&["core", "sync", "atomic"], &["src/sync.rs"], "atomics come through crate::sync"),
-    (&["parking_lot"], &["src/sync.rs", "src/fs/"], "locks come through crate::sync"),
-    (&["loom"], &["src/sync.rs"], "loom comes through crate::sync"),
+    (&["core", "sync", "atomic"], &["src/platform/sync.rs"], "atomics come through crate::platform::sync"),
+    (&["parking_lot"], &["src/platform/sync.rs", "src/platform/fs/"], "locks come through crate::platform::sync"),
+    (&["loom"], &["src/platform/sync.rs"], "loom comes through crate::platform::sync"),
 ];
 
 /// std's locks, which poison.
@@ -70,8 +66,8 @@ fn a_module_uses_only_modules_above_it_and_names_the_owner() {
 }
 
 #[test]
-fn every_module_stands_under_a_heading_of_lib_rs_and_no_file_is_left_out() {
-    expect_none(&headings(Tree::of_this_crate()));
+fn every_source_file_is_a_declared_module() {
+    expect_none(&undeclared_files(Tree::of_this_crate()));
 }
 
 #[test]
@@ -110,8 +106,8 @@ fn no_source_file_is_too_long_to_be_read() {
 }
 
 #[test]
-fn the_architecture_is_short_and_names_every_module() {
-    expect_none(&architecture(Tree::of_this_crate()));
+fn source_files_follow_the_directory_conventions() {
+    expect_none(&conventions(Tree::of_this_crate()));
 }
 
 #[test]
@@ -200,30 +196,9 @@ fn reexports(file: &Source, children: &[Declared]) -> BTreeMap<String, String> {
     owners
 }
 
-/// lib.rs groups its modules under the headings, in their order, and every file is somebody's module.
-fn headings(tree: &Tree) -> Vec<Finding> {
+/// Finds source files that no `mod` line declares, and that are therefore never compiled.
+fn undeclared_files(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let Some(lib) = tree.get("src/lib.rs") else { return vec![finding("src/lib.rs", 1, "is missing")] };
-    let mut last: Option<usize> = None;
-    let mut declared = lib.declared().into_iter().peekable();
-    for (index, comment) in lib.comments.iter().enumerate() {
-        let line = index + 1;
-        if let Some(title) = comment.trim().strip_prefix("// ── ") {
-            let name = title.split([':', ' ']).next().unwrap_or_default();
-            let place = HEADINGS.iter().position(|heading| *heading == name);
-            if place.is_none() {
-                findings.push(finding("src/lib.rs", line, format!("`{name}` is none of the headings {HEADINGS:?}")));
-            } else if place <= last {
-                findings.push(finding("src/lib.rs", line, format!("`{name}` stands too low: {HEADINGS:?}")));
-            }
-            last = place.max(last);
-        }
-        while let Some(Declared { name, .. }) = declared.next_if(|declared| declared.line == line) {
-            if last.is_none() {
-                findings.push(finding("src/lib.rs", line, format!("`{name}` stands under no heading")));
-            }
-        }
-    }
     for (path, _, module) in tree.modules() {
         let Some((name, parent)) = module.split_last() else { continue };
         let is_declared =
@@ -368,7 +343,11 @@ fn doors(tree: &Tree) -> Vec<Finding> {
                 && reference.path[..2] == ["std", "sync"]
                 && STD_LOCKS.contains(&reference.path[2].as_str());
             if is_std_lock {
-                findings.push(finding(path, reference.line, format!("`{written}`: locks come through crate::sync")));
+                findings.push(finding(
+                    path,
+                    reference.line,
+                    format!("`{written}`: locks come through crate::platform::sync"),
+                ));
             }
             for (door, homes, message) in DOORS {
                 let is_behind =
@@ -400,26 +379,24 @@ fn unwanted_words(tree: &Tree) -> Vec<Finding> {
 
 fn lengths(tree: &Tree) -> Vec<Finding> {
     let counted = tree.files.iter().filter(|(path, _)| path.starts_with("src/"));
-    let counted = counted.map(|(path, source)| (path, source.text.lines().count()));
+    let counted = counted.map(|(path, source)| {
+        let is_comment = |line: &&str| path.ends_with(".rs") && line.trim_start().starts_with("//");
+        (path, source.text.lines().filter(|line| !is_comment(line)).count())
+    });
     let long = counted.filter(|(_, lines)| *lines > SOURCE_LINES_MAX);
     long.map(|(path, lines)| finding(path, lines, format!("is longer than {SOURCE_LINES_MAX} lines"))).collect()
 }
 
-fn architecture(tree: &Tree) -> Vec<Finding> {
-    const PATH: &str = "ARCHITECTURE.md";
-    let (Some(text), Some(lib)) = (tree.get(PATH).map(|file| &file.text), tree.get("src/lib.rs")) else {
-        // Until it is written, there is nothing to hold it to; lib.rs includes it, so it cannot get lost later.
-        return Vec::new();
-    };
+/// Checks that a directory's root is `mod.rs`, and that no `*_tests.rs` file lies among the sources.
+fn conventions(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let lines = text.lines().count();
-    if lines > ARCHITECTURE_LINES_MAX {
-        findings.push(finding(PATH, lines, format!("is longer than {ARCHITECTURE_LINES_MAX} lines")));
-    }
-    for Declared { name: module, .. } in lib.declared() {
-        let names = [format!("`{module}`"), format!("{module}.rs"), format!("{module}/")];
-        if !names.iter().any(|name| has_word(text, name)) {
-            findings.push(finding(PATH, 1, format!("does not name `{module}`")));
+    for (path, _) in tree.rust(&["src/"]) {
+        if path.ends_with("_tests.rs") {
+            findings.push(finding(path, 1, "unit tests go inline, in `tests.rs` or in a `tests/` directory"));
+        }
+        let directory = format!("{}/", path.trim_end_matches(".rs"));
+        if tree.files.keys().any(|other| other.starts_with(&directory)) {
+            findings.push(finding(path, 1, format!("a directory's root is `{directory}mod.rs`")));
         }
     }
     findings

@@ -271,8 +271,8 @@ mod tests {
     use super::*;
     use crate::batch::encode::BatchBuilder;
     use crate::batch::header::{Compression, HEADER_LEN};
-    use crate::record::Record;
-    use crate::types::Timestamp;
+    use crate::common::record::Record;
+    use crate::common::types::Timestamp;
 
     fn batch(values: &[Vec<u8>]) -> Vec<u8> {
         let mut batch = BatchBuilder::new();
@@ -355,8 +355,8 @@ mod tests {
     use super::*;
     use crate::batch::encode::BatchBuilder;
     use crate::batch::header::{ATTRIBUTES_AT, Compression, put_field};
-    use crate::record::Record;
-    use crate::types::Timestamp;
+    use crate::common::record::Record;
+    use crate::common::types::Timestamp;
 
     #[test]
     fn without_the_feature_the_error_names_it() {

@@ -5,8 +5,8 @@ use std::fmt;
 use crate::batch::BatchError;
 use crate::batch::header::{BatchHeader, Compression, HEADER_LEN, TimestampType, crc_of};
 use crate::batch::varint::Reader;
-use crate::record::{Header, OwnedRecord, RawHeaders, RecordView};
-use crate::types::{Offset, Timestamp};
+use crate::common::record::{Header, OwnedRecord, RawHeaders, RecordView};
+use crate::common::types::{Offset, Timestamp};
 
 /// A batch in somebody else's bytes: a sane header, and as many bytes as it says.
 #[derive(Clone, Copy, Debug)]
@@ -268,7 +268,7 @@ mod tests {
         ATTRIBUTES_AT, BASE_OFFSET_AT, BASE_TIMESTAMP_AT, BATCH_LENGTH_AT, CRC_AT, LAST_OFFSET_DELTA_AT,
         LEADER_EPOCH_AT, MAGIC_AT, MAX_TIMESTAMP_AT, RECORDS_COUNT_AT, patch, put_field,
     };
-    use crate::record::Record;
+    use crate::common::record::Record;
     use proptest::collection::vec;
     use proptest::prelude::*;
 

@@ -10,8 +10,8 @@ use crate::batch::header::{
     PRODUCER_EPOCH_AT, PRODUCER_ID_AT, RECORDS_COUNT_AT, crc_of, put_field,
 };
 use crate::batch::varint;
-use crate::record::{Header, Record};
-use crate::types::Timestamp;
+use crate::common::record::{Header, Record};
+use crate::common::types::Timestamp;
 
 /// The least that a buffer grows to, in bytes.
 const BUFFER_LEN_MIN: usize = 512;

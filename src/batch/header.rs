@@ -11,7 +11,7 @@
 use std::fmt;
 
 use crate::batch::BatchError;
-use crate::types::{LeaderEpoch, Offset, Timestamp};
+use crate::common::types::{LeaderEpoch, Offset, Timestamp};
 
 /// Length of the header; the records begin here.
 pub(crate) const HEADER_LEN: usize = 61;

@@ -23,8 +23,8 @@ pub(crate) mod encode;
 pub(crate) mod decode;
 pub(crate) mod compression;
 #[cfg(feature = "network")]
-pub(crate) mod foreign;
-pub(crate) mod marker;
+pub(crate) mod validate;
+pub(crate) mod txn_marker;
 pub(crate) mod numbering;
 
 pub(crate) use decode::BatchView;

@@ -2,7 +2,7 @@
 
 use crate::batch::BatchError;
 use crate::batch::decode::BatchView;
-use crate::record::RecordView;
+use crate::common::record::RecordView;
 
 /// The header that carries the number of a record that was sent by a named producer: eight bytes, big-endian. It is
 /// the record's last header.

@@ -6,30 +6,30 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use super::Broker;
-use crate::acls::Rulebook;
-use crate::alert::Alerts;
-use crate::auth::caller::Caller;
-use crate::auth::guard::{Authorizer, Guard, GuardSpec, Strictness};
-use crate::auth::principal::Principal;
-use crate::backup::{Backup, BackupReport};
-use crate::config::{COMPACTION_MEMORY_DEFAULT, OnDamage, TopicConfig};
-use crate::data_dir::{self, LOCK, TOPICS};
-use crate::error::{Error, Result};
-use crate::fs::{Disk, Fs, Simulated};
-use crate::group::Groups;
-use crate::housekeeper::Housekeeper;
-use crate::ledger::Ledger;
+use crate::broker::auth::authorizer::{Authorizer, Guard, GuardSpec, Strictness};
+use crate::broker::auth::caller::Caller;
+use crate::broker::auth::principal::Principal;
+use crate::broker::auth::quota::Limiter;
+use crate::broker::backup::{Backup, BackupReport};
+use crate::broker::group::Groups;
+use crate::broker::partition;
+use crate::broker::partition::producer_state::ids::ProducerIds;
+use crate::broker::state_store::acls::Rulebook;
+use crate::broker::state_store::quotas::Tariff;
+use crate::broker::state_store::table::Ledger;
+use crate::broker::topic::data_dir::{self, LOCK, TOPICS};
+use crate::broker::topic::handle::{Home, is_members};
+use crate::broker::topic::maintenance::Housekeeper;
+use crate::broker::topic::registry::{Policy, Registry};
+use crate::common::config::{COMPACTION_MEMORY_DEFAULT, OnDamage, TopicConfig};
+use crate::common::error::{Error, Result};
 use crate::log::Workers;
-use crate::log::worker::Worker;
-use crate::partition;
-use crate::producer_state::ids::ProducerIds;
-use crate::quota::Limiter;
-use crate::quotas::Tariff;
-use crate::registry::{Policy, Registry};
-use crate::sync::AtomicBool;
-use crate::sync::plain::Mutex;
-use crate::time::Clock;
-use crate::topic::{Home, is_members};
+use crate::log::alert::Alerts;
+use crate::platform::fs::{Disk, Fs, Simulated};
+use crate::platform::sync::AtomicBool;
+use crate::platform::sync::plain::Mutex;
+use crate::platform::time::Clock;
+use crate::platform::worker::Worker;
 
 /// Free space that is left alone, in bytes: one segment.
 const MIN_FREE_DEFAULT: u64 = 64 << 20;
@@ -426,7 +426,7 @@ fn absolute_dir(fs: &dyn Fs, dir: Option<PathBuf>) -> Result<PathBuf> {
 }
 
 /// Takes the directory's lock, which dies with the process.
-fn lock(fs: &dyn Fs, dir: &Path) -> Result<Arc<dyn crate::fs::File>> {
+fn lock(fs: &dyn Fs, dir: &Path) -> Result<Arc<dyn crate::platform::fs::File>> {
     let path = dir.join(LOCK);
     let file = match fs.lock(&path) {
         Ok(file) => file,

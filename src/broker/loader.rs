@@ -7,17 +7,17 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
-use crate::attachment::Attached;
 use crate::broker::Broker;
-use crate::config::Want;
-use crate::error::{Error, Result};
-use crate::group::Groups;
-use crate::group::offsets::OFFSETS_TOPIC;
-use crate::housekeeper::{Loader, has_cleanup};
-use crate::journal::Journal;
-use crate::meta::Entry;
-use crate::registry::Registry;
-use crate::sync::{AtomicBool, Ordering};
+use crate::broker::extensions::Attached;
+use crate::broker::group::Groups;
+use crate::broker::group::offsets::OFFSETS_TOPIC;
+use crate::broker::state_store::changelog::Journal;
+use crate::broker::topic::maintenance::{Loader, has_cleanup};
+use crate::broker::topic::metadata::Entry;
+use crate::broker::topic::registry::Registry;
+use crate::common::config::Want;
+use crate::common::error::{Error, Result};
+use crate::platform::sync::{AtomicBool, Ordering};
 
 /// The housekeeper's access to a broker's topics and groups. It ends with the last `Broker` handle, so it never keeps the
 /// directory locked.

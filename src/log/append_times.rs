@@ -13,10 +13,10 @@ use std::io;
 use std::ops::Range;
 
 use crate::batch::BatchView;
+use crate::common::types::{Offset, Timestamp};
 use crate::log::{Log, LogSpec};
+use crate::platform::sync::plain::Mutex;
 use crate::storage::segment::Segment;
-use crate::sync::plain::Mutex;
-use crate::types::{Offset, Timestamp};
 
 const FILE: &str = "append-times";
 const FILE_NEW: &str = "append-times.new";

@@ -5,15 +5,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::batch::{BatchError, BatchView, Compression, compression};
-use crate::error::{Damage, Error, Result};
+use crate::common::error::{Damage, Error, Result};
+use crate::common::types::Offset;
 use crate::log::Log;
-use crate::log::remote::{Reader, Received, Remote};
-use crate::log::suspects::Suspect;
+use crate::log::proxy::{Reader, Received, Remote};
+use crate::log::repair_queue::Suspect;
+use crate::platform::time::Deadline;
+use crate::storage::file_name::FileName;
 use crate::storage::frame::HEAD_LEN;
-use crate::storage::name::FileName;
 use crate::storage::segment::{FIRST_FRAME, Found, Segment};
-use crate::time::Deadline;
-use crate::types::Offset;
 
 /// A place in a log.
 #[derive(Debug)]
@@ -414,7 +414,7 @@ fn receive(remote: &Arc<Remote>, reader: &mut Option<Reader>, next: &mut Offset)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{OnDamage, TopicConfig};
+    use crate::common::config::{OnDamage, TopicConfig};
     use crate::log::LogSpec;
 
     /// A log with three segments of one record each.

@@ -11,19 +11,19 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crate::alert::Alert;
-use crate::error::{Error, Result, is_full};
+use crate::common::error::{Error, Result, is_full};
+use crate::common::types::Offset;
 use crate::log::Log;
-use crate::log::fence::Fence;
+use crate::log::alert::Alert;
+use crate::log::failure::Fence;
 use crate::log::sync_retry::{self, SyncRetry};
+use crate::platform::sync::plain::{Condvar, Mutex};
+use crate::platform::sync::{AtomicBool, AtomicU64, Ordering, fence, yield_now};
+use crate::platform::time::Deadline;
 use crate::ring::Notify;
-use crate::storage::checkpoint::{Checkpoint, Control, Left, RecoveryPoint};
-use crate::storage::name::CONTROL;
+use crate::storage::control_file::{Checkpoint, Control, Left, RecoveryPoint};
+use crate::storage::file_name::CONTROL;
 use crate::storage::segment::{FIRST_FRAME, Segment};
-use crate::sync::plain::{Condvar, Mutex};
-use crate::sync::{AtomicBool, AtomicU64, Ordering, fence, yield_now};
-use crate::time::Deadline;
-use crate::types::Offset;
 
 /// How long a recovery point may stay in the page cache before the control file is synced. After a power cut, only
 /// records that were synced within this time can be taken for unsynced ones.
@@ -702,11 +702,11 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::config::TopicConfig;
-    use crate::fs::{Fs, Simulated};
+    use crate::common::config::TopicConfig;
+    use crate::common::types::TopicId;
     use crate::log::LogSpec;
-    use crate::storage::checkpoint::Owner;
-    use crate::types::TopicId;
+    use crate::platform::fs::{Fs, Simulated};
+    use crate::storage::control_file::Owner;
 
     #[test]
     fn a_leader_lets_those_catch_up_who_waited_just_now() {

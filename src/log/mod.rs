@@ -6,25 +6,26 @@
 //! ```
 //! The log knows offsets and batches; it knows no producers and no consumers.
 
-pub(crate) mod worker;
-pub(crate) mod settings;
-pub(crate) mod budget;
-pub(crate) mod fence;
+pub(crate) mod alert;
+pub(crate) mod config;
+pub(crate) mod disk_budget;
+pub(crate) mod failure;
 #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "other hosts come with the network"))]
-pub(crate) mod suspects;
+pub(crate) mod repair_queue;
 pub(crate) mod append_times;
 pub(crate) mod segments;
 pub(crate) mod sync_retry;
 pub(crate) mod flush;
 pub(crate) mod writer;
 #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "other hosts come with the network"))]
-pub(crate) mod remote;
+pub(crate) mod proxy;
 pub(crate) mod cursor;
 pub(crate) mod retention;
 pub(crate) mod compaction;
-pub(crate) mod succession;
+pub(crate) mod replacement;
 #[cfg(feature = "network")]
 pub(crate) mod repair;
+pub(crate) mod isolation;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -33,29 +34,29 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use crate::alert::{Alert, Alerts};
 use crate::batch::BatchError;
-use crate::config::{OnDamage, Start, Visibility};
-use crate::error::{Damage, Error, Result};
-use crate::fs::Fs;
-use crate::log::budget::Budget;
+use crate::common::config::{OnDamage, Start, Visibility};
+use crate::common::error::{Damage, Error, Result};
+use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicPartition};
+use crate::log::alert::{Alert, Alerts};
 use crate::log::compaction::Compactor;
-use crate::log::fence::Fence;
+use crate::log::config::Settings;
+use crate::log::disk_budget::Budget;
+use crate::log::failure::Fence;
 use crate::log::flush::{Flush, Found, Why};
-use crate::log::remote::Remote;
+use crate::log::proxy::Remote;
+use crate::log::repair_queue::{Outlook, Suspect, Suspects};
 use crate::log::segments::Segments;
-use crate::log::settings::Settings;
-use crate::log::suspects::{Outlook, Suspect, Suspects};
-use crate::log::worker::Worker;
 use crate::log::writer::LogWriter;
-use crate::storage::checkpoint::Owner;
+use crate::platform::fs::Fs;
+use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::{AtomicU64, Ordering};
+use crate::platform::time::{Clock, Deadline, Watcher};
+use crate::platform::worker::Worker;
+use crate::storage::control_file::Owner;
 use crate::storage::quarantine::Quarantine;
 use crate::storage::recovery::{self, Ended, RecoveryReport, Site};
 use crate::storage::segment::{FIRST_FRAME, SegmentWriter};
-use crate::sync::plain::Mutex;
-use crate::sync::{AtomicU64, Ordering};
-use crate::time::{Clock, Deadline, Watcher};
-use crate::types::{Offset, PartitionId, Timestamp, TopicId, TopicPartition};
 
 pub(crate) use cursor::{Cursor, Fetched};
 
@@ -201,7 +202,7 @@ impl Log {
         }
         log.take_up_unsynced(recovered.durable.segment, tail.as_ref())?;
         if !matches!(log.report.ended, Ended::New | Ended::Closed) {
-            event!(
+            event!(target: "headwater::log",
                 WARN,
                 "a partition was not closed",
                 partition = log.partition(),
@@ -714,11 +715,11 @@ fn alert(LogSpec { alerts, is_replica, .. }: &LogSpec, report: &RecoveryReport) 
 mod test_logs {
     use super::*;
     use crate::batch::BatchBuilder;
-    use crate::config::{OnDamage, TopicConfig};
-    use crate::fs::{Fs, Simulated};
+    use crate::common::config::{OnDamage, TopicConfig};
+    use crate::common::record::Record;
+    use crate::common::types::{Timestamp, TopicId, TopicName};
     use crate::log::writer::Appending;
-    use crate::record::Record;
-    use crate::types::{Timestamp, TopicId, TopicName};
+    use crate::platform::fs::{Fs, Simulated};
 
     impl LogSpec {
         /// A new log in memory, whose clock stands still.

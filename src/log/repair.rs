@@ -8,13 +8,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::batch::BatchView;
-use crate::error::{Damage, Error, Result};
+use crate::common::error::{Damage, Error, Result};
+use crate::common::types::Offset;
 use crate::log::compaction::Paused;
 use crate::log::cursor::Cursor;
 use crate::log::{Log, LogSpec};
 use crate::storage::compaction::Output;
-use crate::storage::name::FileName;
-use crate::types::Offset;
+use crate::storage::file_name::FileName;
 
 /// What is written anew.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

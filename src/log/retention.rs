@@ -12,12 +12,12 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::config::Retention;
-use crate::error::{Error, Result};
+use crate::common::config::Retention;
+use crate::common::error::{Error, Result};
+use crate::common::types::{Offset, Timestamp};
 use crate::log::Log;
 use crate::log::segments::{Freed, Piece, Unit};
 use crate::storage::segment::{FIRST_FRAME, Found, Segment};
-use crate::types::{Offset, Timestamp};
 
 /// When a log lets go of what.
 #[derive(Clone, Copy, Debug)]

@@ -5,15 +5,15 @@
 
 use std::sync::{Arc, OnceLock, Weak};
 
-use crate::error::{Damage, Error, Result};
+use crate::common::error::{Damage, Error, Result};
+use crate::common::types::Offset;
 use crate::log::append_times::AppendTimes;
 use crate::log::{Log, LogSpec};
-use crate::metrics::Counter;
-use crate::storage::name::FileName;
+use crate::platform::counter::Counter;
+use crate::platform::sync::plain::{Mutex, RwLock};
+use crate::platform::sync::{AtomicU64, Ordering};
+use crate::storage::file_name::FileName;
 use crate::storage::segment::{FIRST_FRAME, NoHeader, Segment, Spare, VERSION_SUPPORTED};
-use crate::sync::plain::{Mutex, RwLock};
-use crate::sync::{AtomicU64, Ordering};
-use crate::types::Offset;
 
 /// Segments kept ready: at full speed one lasts a few hundredths of a second.
 const SPARES_AHEAD: usize = 2;
@@ -340,7 +340,7 @@ impl Segments {
         }
         if freed.segments > 0 {
             let (partition, segments, bytes) = (log.partition(), freed.segments, freed.bytes);
-            event!(INFO, "segments were let go", partition = partition, segments = segments, bytes = bytes);
+            event!(target: "headwater::log::segments", INFO, "segments were let go", partition = partition, segments = segments, bytes = bytes);
         }
         self.deleted_segments.add(freed.segments);
         self.deleted_bytes.add(freed.bytes);

@@ -11,12 +11,12 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::error::{Error, is_full, is_too_many_files};
-use crate::fs::is_zeros;
+use crate::common::error::{Error, is_full, is_too_many_files};
+use crate::common::types::Offset;
+use crate::platform::fs::is_zeros;
+use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::{AtomicBool, Ordering};
 use crate::storage::segment::{FIRST_FRAME, Found, Segment};
-use crate::sync::plain::Mutex;
-use crate::sync::{AtomicBool, Ordering};
-use crate::types::Offset;
 
 /// The retriable sync failures of one log.
 #[derive(Debug, Default)]

@@ -5,14 +5,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::batch;
-use crate::config::PAGE;
-use crate::error::{Error, Result, is_full};
+use crate::common::config::PAGE;
+use crate::common::error::{Error, Result, is_full};
+use crate::common::types::{LeaderEpoch, Offset, Timestamp};
 use crate::log::append_times::needs_append_time;
-use crate::log::budget::{Spent, Taken};
+use crate::log::disk_budget::{Spent, Taken};
 use crate::log::{Log, LogSpec};
 use crate::storage::frame;
 use crate::storage::segment::{FIRST_FRAME, Found, Header, Pace, SegmentWriter, Span};
-use crate::types::{LeaderEpoch, Offset, Timestamp};
 
 /// Bytes appended after which a sync is asked for, whatever the acks: so that neither a later sync nor the kernel's
 /// limit of dirty pages makes everybody wait at once, and recovery has little to walk.
@@ -234,7 +234,7 @@ impl LogWriter {
             log.segments.give_back(spare);
             failed(error)
         })?;
-        event!(DEBUG, "a segment is begun", partition = log.partition(), base_offset = base_offset);
+        event!(target: "headwater::log::writer", DEBUG, "a segment is begun", partition = log.partition(), base_offset = base_offset);
         log.segments.push(next.segment(), next.allocated());
         log.flush.begin_segment(Arc::clone(next.segment()));
         self.current = Some(next);

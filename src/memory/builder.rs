@@ -4,14 +4,14 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use crate::config::{self, Keep, OnFull, WaitStrategy, Want};
-use crate::error::{Error, Result};
+use crate::common::config::{self, Keep, OnFull, WaitStrategy, Want};
+use crate::common::error::{Error, Result};
+use crate::common::types::TopicName;
 use crate::memory::channel::Channel;
-use crate::memory::directory::Directory;
 use crate::memory::handle::Handle;
+use crate::memory::registry::Directory;
 use crate::memory::topic::Topic;
 use crate::ring::multicast::{Keeping, Layout, Policy};
-use crate::types::TopicName;
 
 /// A memory topic or queue to be opened or created. The settings count when it is created; one that is there keeps its
 /// own.

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use crate::config::WaitStrategy;
+use crate::common::config::WaitStrategy;
+use crate::common::types::TopicName;
 use crate::ring::multicast::{Policy, Ring};
-use crate::types::TopicName;
 
 /// Cheap to clone.
 #[derive(Debug)]

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use crate::common::types::TopicName;
 use crate::memory::channel::Channel;
 use crate::memory::error::{Lagged, RecvError, item};
 use crate::memory::topic::Topic;
+use crate::platform::time::Deadline;
 use crate::ring::multicast::{Joining, Reader, Start, Stop};
-use crate::time::Deadline;
-use crate::types::TopicName;
 
 /// Values that [`Consumer::poll`] takes from a shared group at once, at most.
 const POLL_MAX: u64 = 32;

@@ -2,9 +2,9 @@
 
 use std::fmt;
 
-use crate::error::Error;
+use crate::common::error::Error;
+use crate::common::types::TopicName;
 use crate::ring::multicast::{Refusal, Stop};
-use crate::types::TopicName;
 
 /// Why a memory topic or queue did not take a value.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]

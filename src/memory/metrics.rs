@@ -16,7 +16,7 @@ pub struct Metrics {
     /// oldest.
     pub depth: u64,
     /// How long senders have waited for room, all together.
-    #[cfg_attr(feature = "json", serde(serialize_with = "crate::metrics::seconds"))]
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::platform::counter::seconds"))]
     pub blocked: Duration,
     /// Live producers.
     pub producers: usize,

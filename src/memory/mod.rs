@@ -120,7 +120,7 @@ mod error;
 mod channel;
 mod metrics;
 mod handle;
-mod directory;
+mod registry;
 mod topic;
 mod queue;
 mod producer;
@@ -138,4 +138,4 @@ pub use queue::Queue;
 pub use queue_consumer::{QueueConsumer, QueueIter, QueueTryIter};
 pub use topic::Topic;
 
-pub(crate) use directory::Directory;
+pub(crate) use registry::Directory;

@@ -3,15 +3,15 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::config::OnFull;
-use crate::error::{Error, Result};
+use crate::common::config::OnFull;
+use crate::common::error::{Error, Result};
+use crate::common::types::TopicName;
 use crate::memory::channel::Channel;
 use crate::memory::error::{Refused, SendError, SendSliceError};
 use crate::memory::queue::Queue;
 use crate::memory::topic::Topic;
+use crate::platform::time::Deadline;
 use crate::ring::multicast::{Copies, Front, Refusal, Source, Writer};
-use crate::time::Deadline;
-use crate::types::TopicName;
 
 /// Sends values to a memory topic or queue, in order. `Send`; make one for each thread.
 ///

@@ -4,12 +4,12 @@ use std::fmt;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use crate::common::types::TopicName;
 use crate::memory::consumer::{for_ever, wait_many};
 use crate::memory::error::{RecvError, item};
 use crate::memory::queue::Queue;
+use crate::platform::time::Deadline;
 use crate::ring::multicast::{Joining, Reader, Start};
-use crate::time::Deadline;
-use crate::types::TopicName;
 
 impl<T> Queue<T> {
     /// A consumer; all consumers of a queue share its values.

@@ -2,11 +2,11 @@
 
 use std::fmt;
 
+use crate::common::types::TopicName;
 use crate::memory::channel::Channel;
 use crate::memory::handle::sealed::Sealed;
 use crate::memory::handle::{Handle, impl_handle};
 use crate::memory::metrics::Metrics;
-use crate::types::TopicName;
 
 /// A memory topic: cheap to clone, usable from any thread. See the [module](crate::memory) for what it promises.
 ///

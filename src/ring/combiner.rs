@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use crossbeam::utils::CachePadded;
 
+use crate::platform::sync::{AtomicBool, AtomicUsize, IS_MODEL, Mutex, MutexGuard, Ordering, fence};
 use crate::ring::first_panic::FirstPanic;
-use crate::ring::queue::{Drain, Queue};
-use crate::ring::seeded::{Bug, is_seeded};
-use crate::sync::{AtomicBool, AtomicUsize, IS_MODEL, Mutex, MutexGuard, Ordering, fence};
+use crate::ring::mpsc::{Drain, Queue};
+use crate::ring::seeded_bugs::{Bug, is_seeded};
 
 /// What is done with the items, by one thread at a time.
 ///

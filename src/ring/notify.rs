@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use crossbeam::utils::CachePadded;
 
-use crate::config::WaitStrategy;
-use crate::ring::seeded::{Bug, is_light_half_left_out, is_seeded};
-use crate::sync::{AtomicUsize, Barrier, IS_MODEL, Mutex, Ordering, spin_loop, thread, yield_now};
-use crate::time::Deadline;
+use crate::common::config::WaitStrategy;
+use crate::platform::sync::{AtomicUsize, Barrier, IS_MODEL, Mutex, Ordering, spin_loop, thread, yield_now};
+use crate::platform::time::Deadline;
+use crate::ring::seeded_bugs::{Bug, is_light_half_left_out, is_seeded};
 
 /// Wakes whoever waits for a condition to change.
 pub(crate) struct Notify {
@@ -402,7 +402,7 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
-    use crate::sync::AtomicBool;
+    use crate::platform::sync::AtomicBool;
 
     /// A waker that counts, and one that panics.
     #[derive(Default)]

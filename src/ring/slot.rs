@@ -2,8 +2,8 @@
 
 use std::mem::MaybeUninit;
 
-use crate::ring::seeded::{Bug, is_seeded};
-use crate::sync::{AtomicU64, Ordering, UnsafeCell};
+use crate::platform::sync::{AtomicU64, Ordering, UnsafeCell};
+use crate::ring::seeded_bugs::{Bug, is_seeded};
 
 /// A place that serves the positions `p`, `p + capacity`, `p + 2 * capacity`, … in turn.
 ///

@@ -27,15 +27,15 @@ use crate::batch::header::{
 use crate::batch::numbering::{LAST_NUMBER_BIT, numbers};
 use crate::batch::varint::{self, Reader};
 use crate::batch::{BatchView, Compression, HEADER_LEN, ProducerStamp, compression};
-use crate::fs::{File, Fs};
-use crate::record::RecordView;
-use crate::storage::checkpoint::Owner;
+use crate::common::record::RecordView;
+use crate::common::types::{Offset, Timestamp};
+use crate::platform::fs::{File, Fs};
+use crate::storage::control_file::Owner;
+use crate::storage::file_name::FileName;
 use crate::storage::frame::{ALIGN, Head, Kind, Place};
 use crate::storage::index::Index;
-use crate::storage::name::FileName;
 use crate::storage::offset_map::{Hash, OffsetMap};
 use crate::storage::segment::{Compacted, FIRST_FRAME, Header, NEVER, Segment, Span, index_frame};
-use crate::types::{Offset, Timestamp};
 
 /// The base timestamp is the date from which on the batch's tombstones, or the marker that it holds, may go.
 const DATED_BIT: i16 = 1 << 6;
@@ -503,7 +503,7 @@ mod tests {
     use super::*;
     use crate::batch::header::{BASE_SEQUENCE_AT, CRC_AT, crc_of};
     use crate::batch::{BatchBuilder, patch};
-    use crate::record::Record;
+    use crate::common::record::Record;
 
     const NOW: Timestamp = Timestamp(1_700_000_000_000);
     const BASE: Offset = 1_000;

@@ -4,7 +4,7 @@
 //! both. The file is written when the segment is sealed, checksummed as a whole, never trusted further than to a
 //! place where the scan finds a valid frame, and rebuilt from the segment when it is not there (F-14).
 
-use crate::types::{Offset, Timestamp};
+use crate::common::types::{Offset, Timestamp};
 
 /// Bytes of the segment per entry.
 pub(crate) const INTERVAL: u64 = 4096;

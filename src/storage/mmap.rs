@@ -16,8 +16,8 @@ use std::ops::Range;
 use std::ptr;
 use std::sync::Arc;
 
-use crate::fs::Region;
-use crate::sync::{AtomicBool, AtomicU64, Ordering};
+use crate::platform::fs::Region;
+use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 
 /// A shared map of a file's first bytes.
 #[derive(Debug)]
@@ -161,7 +161,7 @@ impl MapWriter {
     }
 }
 
-/// Makes the C library tell [`fork`](crate::fs::fork) about every fork. M-2 and M-3 depend on it, because a child
+/// Makes the C library tell [`fork`](crate::platform::fs::fork) about every fork. M-2 and M-3 depend on it, because a child
 /// shares the maps.
 pub(crate) fn watch_forks() {
     #[cfg(all(unix, not(miri)))]
@@ -173,7 +173,7 @@ pub(crate) fn watch_forks() {
         }
         static REGISTER: std::sync::Once = std::sync::Once::new();
         // It fails only when the process is out of memory.
-        REGISTER.call_once(|| _ = pthread_atfork(None, None, Some(crate::fs::fork::after_fork_in_child)));
+        REGISTER.call_once(|| _ = pthread_atfork(None, None, Some(crate::platform::fs::fork::after_fork_in_child)));
     }
 }
 

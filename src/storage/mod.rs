@@ -3,13 +3,13 @@
 //! Storage knows batches and offsets, no topics and no waiting. The rules F-n are those of `docs/format.md`; all
 //! numbers here are little-endian (F-1).
 
-pub(crate) mod name;
+pub(crate) mod file_name;
 pub(crate) mod frame;
 pub(crate) mod mmap;
 pub(crate) mod index;
-pub(crate) mod checkpoint;
+pub(crate) mod control_file;
 pub(crate) mod segment;
-pub(crate) mod window;
+pub(crate) mod scanner;
 pub(crate) mod quarantine;
 pub(crate) mod truncation;
 pub(crate) mod recovery;

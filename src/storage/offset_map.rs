@@ -4,7 +4,7 @@
 //! hash is SipHash with a secret that is drawn anew for every map: 2^32 keys have one such pair with a probability of
 //! 2^-65, and whoever chooses the keys cannot help it (Kafka takes MD5 here, for which pairs can be made).
 
-use crate::types::Offset;
+use crate::common::types::Offset;
 
 /// Key to last offset, by open addressing.
 pub(crate) struct OffsetMap {

@@ -6,12 +6,12 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use crate::error::{Error, Result};
-use crate::fs::{File, Fs};
+use crate::common::error::{Error, Result};
+use crate::common::types::TopicPartition;
+use crate::platform::fs::{File, Fs};
+use crate::platform::sync::plain::Mutex;
+use crate::storage::scanner::data_ranges;
 use crate::storage::segment::FIRST_FRAME;
-use crate::storage::window::data_ranges;
-use crate::sync::plain::Mutex;
-use crate::types::TopicPartition;
 
 /// Where the copies of one partition's files go.
 #[derive(Debug)]
@@ -110,8 +110,8 @@ fn copy_sparse(from: &dyn File, to: &dyn File, position: u64) -> io::Result<()> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fs::Simulated;
-    use crate::types::TopicName;
+    use crate::common::types::TopicName;
+    use crate::platform::fs::Simulated;
 
     #[test]
     fn nothing_is_taken_out_of_which_there_is_no_copy() {

@@ -15,17 +15,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::config::{OnDamage, SEGMENT_BYTES_MAX};
-use crate::error::{Damage, Error, Result, is_full};
-use crate::fs::{File, Fs};
-use crate::storage::checkpoint::{Checkpoint, Control, Left, Owner, RecoveryPoint};
+use crate::common::config::{OnDamage, SEGMENT_BYTES_MAX};
+use crate::common::error::{Damage, Error, Result, is_full};
+use crate::common::types::{Offset, TopicPartition};
+use crate::platform::fs::{File, Fs};
+use crate::storage::control_file::{Checkpoint, Control, Left, Owner, RecoveryPoint};
+use crate::storage::file_name::{CONTROL, FileName};
 use crate::storage::frame::HEAD_LEN;
-use crate::storage::name::{CONTROL, FileName};
 use crate::storage::quarantine::Quarantine;
+use crate::storage::scanner::{Window, has_bytes};
 use crate::storage::segment::{FIRST_FRAME, Header, NoHeader, Tail, VERSION_SUPPORTED};
 use crate::storage::truncation::{QuarantinedTail, Truncation};
-use crate::storage::window::{Window, has_bytes};
-use crate::types::{Offset, TopicPartition};
 
 /// What recovery works on.
 #[derive(Clone, Copy, Debug)]

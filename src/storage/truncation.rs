@@ -8,14 +8,14 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use crate::error::{Error, Result, is_full};
-use crate::fs::{File, Fs};
-use crate::storage::checkpoint::Owner;
-use crate::storage::name::FileName;
+use crate::common::error::{Error, Result, is_full};
+use crate::common::types::Offset;
+use crate::platform::fs::{File, Fs};
+use crate::storage::control_file::Owner;
+use crate::storage::file_name::FileName;
 use crate::storage::quarantine::Quarantine;
+use crate::storage::scanner::{Window, data_ranges, has_bytes};
 use crate::storage::segment::{FIRST_FRAME, Header, Tail};
-use crate::storage::window::{Window, data_ranges, has_bytes};
-use crate::types::Offset;
 
 /// Batches that recovery removed from the end of a log although they may be valid, and the file that still has them.
 ///

@@ -1,19 +1,19 @@
-//! The crate's own files of the ring, and of what that stands on. Loom, shuttle and the sanitizer each need a build of their own:
-//! of this it takes seconds, of the whole crate minutes.
+//! Builds only the ring and the modules below it. Loom, shuttle and ThreadSanitizer each need a build of their own, which
+//! takes seconds for these files and minutes for the whole crate.
 
-#![allow(unused, unexpected_cfgs, reason = "the layers above are missing, and so are the features")]
+#![allow(unused, unexpected_cfgs, reason = "the upper layers and the features are absent")]
 
-#[path = "../../src/types.rs"]
-mod types;
-#[path = "../../src/error.rs"]
-mod error;
-#[path = "../../src/config.rs"]
-mod config;
-#[path = "../../src/sync.rs"]
-mod sync;
-#[path = "../../src/time.rs"]
-mod time;
-#[path = "../../src/metrics.rs"]
-mod metrics;
+#[path = "../../src/common"]
+mod common {
+    pub(crate) mod types;
+    pub(crate) mod error;
+    pub(crate) mod config;
+}
+#[path = "../../src/platform"]
+mod platform {
+    pub(crate) mod sync;
+    pub(crate) mod time;
+    pub(crate) mod counter;
+}
 #[path = "../../src/ring/mod.rs"]
 mod ring;

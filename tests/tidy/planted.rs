@@ -12,15 +12,8 @@ fn expect(check: fn(&Tree) -> Vec<Finding>, files: &[(&str, &str)], places: &[&s
     assert_eq!(found_places, places, "{found:#?}");
 }
 
-const LIB: &str = concat!(
-    "//! Lib.\n",
-    "// ── Words: data ──\n",
-    "mod error;\n",
-    "// ── Machine ──\n",
-    "pub mod fs;\n",
-    "pub(crate) mod log;\n",
-    "pub use log::Log;\n"
-);
+const LIB: &str =
+    concat!("//! Lib.\n", "mod error;\n", "pub mod fs;\n", "pub(crate) mod log;\n", "pub use log::Log;\n");
 const FS: &str =
     concat!("//! Fs.\n", "mod disk;\n", "mod sim;\n", "pub use disk::{Disk, Open as Opened};\n", "pub trait File {}\n");
 
@@ -102,21 +95,16 @@ fn only_a_test_may_use_what_is_there_for_tests_only() {
 }
 
 #[test]
-fn a_module_without_a_heading_and_a_file_without_a_module_are_found() {
-    let lib =
-        concat!("//! Lib.\n", "mod early;\n", "// ── Machine ──\n", "mod fs;\n", "// ── Words ──\n", "// ── Odds ──\n");
+fn undeclared_file_is_found() {
     let files = [
-        ("src/lib.rs", lib),
-        ("src/early.rs", ""),
-        ("src/fs.rs", "mod disk;"),
+        ("src/lib.rs", LIB),
+        ("src/fs/mod.rs", FS),
         ("src/fs/disk.rs", ""),
         ("src/lost.rs", ""),
         ("src/fs/lost.rs", ""),
         ("src/bin/tool.rs", ""),
     ];
-    let places = ["src/lib.rs:2", "src/lib.rs:5", "src/lib.rs:6", "src/fs/lost.rs:1", "src/lost.rs:1"];
-    expect(headings, &files, &places);
-    expect(headings, &[("src/lib.rs", LIB)], &[]);
+    expect(undeclared_files, &files, &["src/fs/lost.rs:1", "src/lost.rs:1"]);
 }
 
 #[test]
@@ -241,7 +229,7 @@ fn an_atomic_or_a_lock_taken_past_its_door_is_found() {
     expect(doors, &files, &["src/a.rs:2", "src/a.rs:3", "src/a.rs:4", "src/a.rs:6", "src/a.rs:13"]);
     expect(
         doors,
-        &[("src/sync.rs", concat!("//! S.\n", "pub use std::sync::atomic::fence;\n", "use loom::cell;\n"))],
+        &[("src/platform/sync.rs", concat!("//! S.\n", "pub use std::sync::atomic::fence;\n", "use loom::cell;\n"))],
         &[],
     );
 }
@@ -260,17 +248,15 @@ fn a_word_of_unfinished_work_and_a_path_of_a_machine_are_found() {
 
 #[test]
 fn a_file_that_is_too_long_is_found() {
-    let lines = |count: usize| "//\n".repeat(count);
+    let lines = |count: usize| "// Not counted.\nf();\n".repeat(count);
     let (fits, long) = (lines(SOURCE_LINES_MAX), lines(SOURCE_LINES_MAX + 1));
-    expect(lengths, &[("src/a.rs", &fits), ("src/b.rs", &long), ("tests/c.rs", &long)], &["src/b.rs:901"]);
+    expect(lengths, &[("src/a.rs", &fits), ("src/b.rs", &long), ("tests/c.rs", &long)], &["src/b.rs:851"]);
 }
 
 #[test]
-fn an_architecture_that_is_long_or_forgets_a_module_is_found() {
-    let text = format!("`error` and fs/ but no catalog\n{}", "\n".repeat(ARCHITECTURE_LINES_MAX));
-    let places = ["ARCHITECTURE.md:201", "ARCHITECTURE.md:1"];
-    expect(architecture, &[("src/lib.rs", LIB), ("ARCHITECTURE.md", &text)], &places);
-    expect(architecture, &[("src/lib.rs", LIB), ("ARCHITECTURE.md", "error.rs `fs` log/\n")], &[]);
+fn misplaced_tests_and_directory_roots_are_found() {
+    let files = ["src/a.rs", "src/a/b.rs", "src/c/mod.rs", "src/c/tests.rs", "src/c_tests.rs"].map(|path| (path, ""));
+    expect(conventions, &files, &["src/a.rs:1", "src/c_tests.rs:1"]);
 }
 
 #[test]

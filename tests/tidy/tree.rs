@@ -59,14 +59,15 @@ impl Tree {
         Self { files }.with_test_files_marked()
     }
 
-    /// A file is a test as a whole where its declaration is: `#[cfg(test)] mod conformance;`.
+    /// A file is a test as a whole if it, or a module that contains it, is declared under `#[cfg(test)]`.
     fn with_test_files_marked(mut self) -> Self {
         let is_test = |module: &[String]| {
             let (name, parent) = module.split_last()?;
             let declared = self.file_of(parent)?.declared();
             declared.into_iter().find(|declared| declared.name == *name).map(|declared| declared.is_test)
         };
-        let tests = self.modules().filter(|(_, _, module)| is_test(module) == Some(true));
+        let tests =
+            self.modules().filter(|(_, _, module)| (1..=module.len()).any(|len| is_test(&module[..len]) == Some(true)));
         let tests: Vec<String> = tests.map(|(path, ..)| path.to_owned()).collect();
         for path in tests {
             if let Some(source) = self.files.get_mut(&path) {
@@ -150,16 +151,17 @@ impl Source {
     pub(crate) fn declared(&self) -> Vec<Declared> {
         let tokens = tokens(&self.code);
         let ends = (2..tokens.len()).filter(|at| tokens[at - 2].text == "mod" && tokens[*at].text == ";");
-        let name = |at: usize| (tokens[at - 1].text.to_owned(), tokens[at - 1].line);
-        ends.map(|at| (name(at), is_for_tests(item_before(&tokens, at))))
-            .map(|((name, line), is_test)| Declared { name, line, is_test })
-            .collect()
+
+        ends.map(|at| Declared {
+            name: tokens[at - 1].text.to_owned(),
+            is_test: is_for_tests(item_before(&tokens, at)),
+        })
+        .collect()
     }
 }
 
 /// A module in a file of its own, as its parent declares it.
 pub(crate) struct Declared {
     pub(crate) name: String,
-    pub(crate) line: usize,
     pub(crate) is_test: bool,
 }

@@ -4,37 +4,12 @@
 
 mod exit;
 mod output;
-mod amount;
-mod place;
-mod stop;
-mod consent;
-mod connection;
-mod fields;
-mod line;
+pub(crate) mod args;
+mod signal;
+mod confirm;
 mod format;
-mod storage;
-mod store;
-mod embedded;
-mod remote;
-mod target;
-mod node;
-mod cluster;
-mod topics;
-mod produce;
-mod consume;
-mod groups;
-mod acls;
-mod users;
-mod quotas;
-mod listeners;
-mod alerts;
-mod serve;
-mod files;
-mod import;
-mod export;
-mod backup;
-mod perf;
-mod manual;
+mod backend;
+pub(crate) mod commands;
 
 use std::env::args_os;
 use std::io::Write;
@@ -42,9 +17,24 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 
+use crate::backend::target::At;
+use crate::commands::acls;
+use crate::commands::backup;
+use crate::commands::cluster;
+use crate::commands::consume;
+use crate::commands::dump_verify;
+use crate::commands::export;
+use crate::commands::groups;
+use crate::commands::import;
+use crate::commands::man;
+use crate::commands::perf;
+use crate::commands::produce;
+use crate::commands::quotas;
+use crate::commands::serve;
+use crate::commands::topics;
+use crate::commands::users;
 use crate::exit::{EXIT_CODES, Failure};
 use crate::output::{EVERYWHERE, Output};
-use crate::target::At;
 
 /// An event log: topics, groups and files from the command line, and the broker as a daemon.
 ///
@@ -86,17 +76,17 @@ enum Command {
     /// Writes the records of a topic to a file
     Export(export::Export),
     /// Writes what a directory's files hold, without a broker, around damage
-    Dump(files::Dump),
+    Dump(dump_verify::Dump),
     /// Checks every byte of a directory's files, without a broker
-    Verify(files::Files),
+    Verify(dump_verify::Files),
     /// Writes a consistent copy of a data directory, also while a broker has it
     Backup(backup::Backup),
     /// Measures how fast this machine, or a broker, is
     Perf(perf::Perf),
     /// Writes completions for a shell
-    Completions(manual::Completions),
+    Completions(man::Completions),
     /// Writes the manual page
-    Man(manual::Manual),
+    Man(man::Manual),
 }
 
 fn main() -> ExitCode {
@@ -130,11 +120,11 @@ fn run(command: &Command, output: &mut Output) -> Result<(), Failure> {
         Command::Quotas(options) => quotas::quotas(options, output),
         Command::Import(options) => import::import(options, output),
         Command::Export(options) => export::export(options, output),
-        Command::Dump(options) => files::dump(options, output),
-        Command::Verify(options) => files::verify(options, output),
+        Command::Dump(options) => dump_verify::dump(options, output),
+        Command::Verify(options) => dump_verify::verify(options, output),
         Command::Backup(options) => backup::backup(options, output),
         Command::Perf(options) => perf::perf(options, output),
-        Command::Completions(options) => manual::completions(options, Cli::command(), output),
-        Command::Man(options) => manual::manual(options, Cli::command(), output),
+        Command::Completions(options) => man::completions(options, Cli::command(), output),
+        Command::Man(options) => man::manual(options, Cli::command(), output),
     }
 }

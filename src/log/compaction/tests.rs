@@ -2,9 +2,9 @@
 
 use super::*;
 use crate::batch::BatchBuilder;
+use crate::common::record::Record;
 use crate::log::cursor::Cursor;
 use crate::log::writer::Appending;
-use crate::record::Record;
 
 #[test]
 fn a_cursor_does_not_cross_a_gap_to_a_batch_beyond_the_visible_end() {

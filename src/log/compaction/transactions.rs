@@ -8,12 +8,12 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::batch::BatchView;
-use crate::batch::marker::{Outcome, outcome_of};
-use crate::error::{Error, Result};
+use crate::batch::txn_marker::{Outcome, outcome_of};
+use crate::common::error::{Error, Result};
+use crate::common::types::Offset;
 use crate::log::Log;
 use crate::log::cursor::Cursor;
 use crate::storage::compaction::{Ending, Uncommitted};
-use crate::types::Offset;
 
 /// A scan of a log for transactions. It is kept between compactions, so that a long transaction does not cause the same
 /// batches to be read again.

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use crossbeam::utils::CachePadded;
 
-use crate::ring::multicast::hold::{Hold, IDLE};
-use crate::ring::multicast::policy::Keeping;
-use crate::ring::seeded::{Bug, is_seeded};
-use crate::sync::{AtomicBool, AtomicU64, AtomicUsize, Barrier, Ordering};
+use crate::platform::sync::{AtomicBool, AtomicU64, AtomicUsize, Barrier, Ordering};
+use crate::ring::multicast::config::Keeping;
+use crate::ring::multicast::prefetch::{Hold, IDLE};
+use crate::ring::seeded_bugs::{Bug, is_seeded};
 
 /// Where a new group begins.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

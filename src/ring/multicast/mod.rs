@@ -43,26 +43,19 @@
 //!   would change what `recv` means when a second one joins.
 
 mod slots;
-mod policy;
-mod hold;
+mod config;
+mod prefetch;
 mod groups;
 mod ring;
-mod front;
+mod batch_input;
 mod writer;
 mod reader;
+#[cfg(test)]
+pub(crate) mod tests;
 
-#[cfg(all(test, loom))]
-pub(super) mod loom_tests;
-#[cfg(all(test, shuttle))]
-mod shuttle_tests;
-#[cfg(all(test, not(loom), not(shuttle)))]
-mod tests;
-#[cfg(all(test, not(loom), not(shuttle)))]
-mod step_tests;
-
-pub(crate) use front::{Copies, Front, Source};
+pub(crate) use batch_input::{Copies, Front, Source};
+pub(crate) use config::{Keeping, Policy};
 pub(crate) use groups::{Joining, Start};
-pub(crate) use policy::{Keeping, Policy};
 pub(crate) use reader::{Reader, Stop};
 pub(crate) use ring::Ring;
 pub(crate) use slots::Layout;

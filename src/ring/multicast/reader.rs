@@ -7,15 +7,15 @@ use std::task::{Context, Poll};
 
 use crossbeam::utils::CachePadded;
 
-use crate::config::{OnFull, WaitStrategy};
+use crate::common::config::{OnFull, WaitStrategy};
+use crate::platform::sync::{IS_MODEL, Ordering, spin_loop};
+use crate::platform::time::Deadline;
+use crate::ring::multicast::config::Keeping;
 use crate::ring::multicast::groups::{Group, Groups, Joining, Start};
-use crate::ring::multicast::hold::Hold;
-use crate::ring::multicast::policy::Keeping;
+use crate::ring::multicast::prefetch::Hold;
 use crate::ring::multicast::ring::Ring;
 use crate::ring::notify::{Notify, Patience, Waiting};
-use crate::ring::seeded::{Bug, is_light_half_left_out, is_seeded};
-use crate::sync::{IS_MODEL, Ordering, spin_loop};
-use crate::time::Deadline;
+use crate::ring::seeded_bugs::{Bug, is_light_half_left_out, is_seeded};
 
 /// One of the ring's readers.
 pub(crate) struct Reader<T> {

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use crossbeam::utils::CachePadded;
 
-use crate::config::OnFull;
-use crate::metrics::Counter;
+use crate::common::config::OnFull;
+use crate::platform::counter::Counter;
+use crate::platform::sync::{AtomicBool, AtomicU64, Barrier, Mutex, MutexGuard, Ordering};
 use crate::ring::first_panic::FirstPanic;
+use crate::ring::multicast::config::{Keeping, Policy};
 use crate::ring::multicast::groups::{GroupState, Groups};
-use crate::ring::multicast::policy::{Keeping, Policy};
 use crate::ring::multicast::slots::Slots;
 use crate::ring::notify::Notify;
-use crate::ring::seeded::{Bug, is_seeded};
-use crate::sync::{AtomicBool, AtomicU64, Barrier, Mutex, MutexGuard, Ordering};
+use crate::ring::seeded_bugs::{Bug, is_seeded};
 
 /// See the invariants in the module's head.
 pub(crate) struct Ring<T> {

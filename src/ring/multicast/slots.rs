@@ -2,8 +2,8 @@
 
 use std::mem::MaybeUninit;
 
-use crate::ring::seeded::{Bug, is_seeded};
-use crate::sync::{AtomicU8, AtomicU64, Ordering, UnsafeCell};
+use crate::platform::sync::{AtomicU8, AtomicU64, Ordering, UnsafeCell};
+use crate::ring::seeded_bugs::{Bug, is_seeded};
 
 /// How readers learn that a value is there.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -4,14 +4,14 @@ use std::fmt;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use crate::config::{OnFull, WaitStrategy};
-use crate::metrics::Counter;
-use crate::ring::multicast::front::Source;
+use crate::common::config::{OnFull, WaitStrategy};
+use crate::platform::counter::Counter;
+use crate::platform::sync::{IS_MODEL, Ordering, spin_loop};
+use crate::platform::time::{Deadline, Stopwatch};
+use crate::ring::multicast::batch_input::Source;
 use crate::ring::multicast::ring::{Ring, drop_all};
 use crate::ring::notify::{Patience, Waiting};
-use crate::ring::seeded::{Bug, is_seeded};
-use crate::sync::{IS_MODEL, Ordering, spin_loop};
-use crate::time::{Deadline, Stopwatch};
+use crate::ring::seeded_bugs::{Bug, is_seeded};
 
 /// One of the ring's writers.
 pub(crate) struct Writer<T> {

@@ -8,14 +8,14 @@
 pub(crate) mod history;
 mod host;
 mod life;
-#[path = "../../../src/network/peer/turmoil.rs"]
+#[path = "../../../src/cluster/rpc/turmoil.rs"]
 mod turmoil;
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use headwater::simulation as net;
+use headwater::simulation as transport;
 
 use crate::report::{Row, setting};
 

@@ -14,10 +14,10 @@ compile_error!("`cargo test` runs this: it needs the samples, which are compiled
 
 #[allow(unused, reason = "not all of it is used here")]
 #[macro_use]
-#[path = "../../../../src/network/kafka/messages/mod.rs"]
+#[path = "../../../../src/kafka/protocol/messages/mod.rs"]
 mod messages;
 #[allow(unused, reason = "not all of it is used here")]
-#[path = "../../../../src/network/kafka/wire.rs"]
+#[path = "../../../../src/kafka/protocol/wire.rs"]
 mod wire;
 
 use std::collections::BTreeMap;

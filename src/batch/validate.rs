@@ -1,0 +1,243 @@
+//! A batch that a stranger has encoded, to be stored as it came.
+//!
+//! Whoever reads the log later trusts what lies there, so everything is looked at here, once, before the batch gets an
+//! offset. It is stored if and only if
+//! 1. the bytes are one batch, whole, of magic 2, and its CRC holds;
+//! 2. it has as many records as offsets, and at least one;
+//! 3. it is a producer's: no control batch, no time of appending, no attribute that is not known here;
+//! 4. its records can be read, uncompressed if need be, by the code that consumers read them with.
+//!
+//! A latest timestamp that is not that of the records is set right, as Kafka does: searches by time go by it.
+
+use crate::batch::decode::BatchView;
+use crate::batch::header::{
+    CODEC_MASK, CONTROL_BIT, CRC_AT, Compression, HEADER_LEN, MAX_TIMESTAMP_AT, TRANSACTIONAL_BIT, crc_of, patch,
+    put_field,
+};
+use crate::batch::{BatchError, compression};
+use crate::common::record::RecordView;
+use crate::common::types::Timestamp;
+
+/// What a batch that may be stored says of itself.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Checked {
+    /// How many records it has.
+    pub(crate) count: u32,
+    /// The latest of their timestamps.
+    pub(crate) max_timestamp: Timestamp,
+    /// The earliest of their timestamps other than -1, which means none; -1 if no record has one.
+    pub(crate) min_timestamp: Timestamp,
+    /// Whether one of them has no key.
+    pub(crate) has_keyless: bool,
+    /// Whose it is, as part of a transaction: id and epoch.
+    pub(crate) transaction: Option<(i64, i16)>,
+    pub(crate) compression: Compression,
+}
+
+/// What a batch counts for that cannot be unpacked, in bytes: about the most that one may have come to before.
+const FAILURE_COST: usize = 64 << 20;
+
+/// Checks the batch that is all of `bytes`. Its base offset and leader epoch, which the log gives, are set to 0. What
+/// it comes to when it is unpacked is taken off `unpacked_left`, and may not be more.
+///
+/// # Errors
+/// [`BatchError`] says what does not hold.
+pub(crate) fn check(bytes: &mut [u8], unpacked_left: &mut usize) -> Result<Checked, BatchError> {
+    if bytes.len() < HEADER_LEN {
+        return Err(BatchError::Truncated { have: bytes.len(), need: HEADER_LEN });
+    }
+    patch(bytes, 0, 0);
+    let batch = BatchView::parse(bytes)?;
+    if batch.bytes().len() != bytes.len() {
+        return Err(BatchError::Malformed("there are bytes behind it: a partition gets one batch at a time"));
+    }
+    batch.verify()?;
+    let header = *batch.header();
+    match header.attributes & !CODEC_MASK {
+        0 | TRANSACTIONAL_BIT => {}
+        bits if bits & CONTROL_BIT != 0 => return Err(BatchError::Malformed("only a broker writes control batches")),
+        _ => return Err(BatchError::Malformed("it has attributes that a producer does not give")),
+    }
+    if header.records_count == 0 || u64::from(header.records_count) != header.end_offset() {
+        return Err(BatchError::Malformed("it must have as many records as offsets, and at least one"));
+    }
+    let transaction = header.attributes & TRANSACTIONAL_BIT != 0;
+    if transaction && header.producer_id < 0 {
+        return Err(BatchError::Malformed("it is part of a transaction, and has no producer id"));
+    }
+    let mut checked = uncompressed(&batch, unpacked_left, read)?;
+    checked.compression = header.compression();
+    checked.transaction = transaction.then_some((header.producer_id, header.producer_epoch));
+    if checked.max_timestamp != header.max_timestamp {
+        put_field(bytes, MAX_TIMESTAMP_AT, checked.max_timestamp.0.to_be_bytes());
+        let crc = crc_of(bytes);
+        put_field(bytes, CRC_AT, crc.to_be_bytes());
+    }
+    Ok(checked)
+}
+
+/// Returns the indexes of the first `most` records of a checked batch for which `is_wanted` holds.
+pub(crate) fn find_records(
+    bytes: &[u8],
+    unpacked_left: &mut usize,
+    most: usize,
+    is_wanted: impl Fn(&RecordView<'_>) -> bool,
+) -> Result<Vec<i32>, BatchError> {
+    uncompressed(&BatchView::parse(bytes)?, unpacked_left, |batch| {
+        let found = (0..).zip(batch.records()).filter_map(|(place, record)| match record {
+            Ok(record) => is_wanted(&record).then_some(Ok(place)),
+            Err(error) => Some(Err(error)),
+        });
+        found.take(most).collect()
+    })
+}
+
+/// Has the records of a batch looked at, uncompressed if need be.
+fn uncompressed<R>(
+    batch: &BatchView<'_>,
+    unpacked_left: &mut usize,
+    look: impl FnOnce(&BatchView<'_>) -> Result<R, BatchError>,
+) -> Result<R, BatchError> {
+    match batch.header().compression() {
+        Compression::None => look(batch),
+        _ => {
+            let plain = compression::inflate_within(batch, *unpacked_left);
+            // Where it fails, it may do so at the end.
+            let cost = plain.as_ref().map_or(FAILURE_COST, Vec::len);
+            *unpacked_left = unpacked_left.saturating_sub(cost);
+            look(&BatchView::parse(&plain?)?)
+        }
+    }
+}
+
+/// Reads every record as a consumer would.
+fn read(batch: &BatchView<'_>) -> Result<Checked, BatchError> {
+    let mut checked = Checked {
+        count: 0,
+        max_timestamp: Timestamp(i64::MIN),
+        min_timestamp: Timestamp(-1),
+        has_keyless: false,
+        transaction: None,
+        compression: Compression::None,
+    };
+    for record in batch.records() {
+        let record = record?;
+        checked.count += 1;
+        checked.max_timestamp = checked.max_timestamp.max(record.timestamp);
+        if record.timestamp.0 != -1 && (checked.min_timestamp.0 == -1 || record.timestamp < checked.min_timestamp) {
+            checked.min_timestamp = record.timestamp;
+        }
+        checked.has_keyless |= record.key.is_none();
+    }
+    Ok(checked)
+}
+
+#[cfg(test)]
+mod tests {
+    // A stranger's bytes in the log that every consumer of the topic stumbles over from then on.
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::batch::encode::BatchBuilder;
+    use crate::batch::header::{ATTRIBUTES_AT, BATCH_LENGTH_AT, LAST_OFFSET_DELTA_AT, MAGIC_AT, RECORDS_COUNT_AT};
+    use crate::common::record::Record;
+
+    fn batch() -> Vec<u8> {
+        let mut batch = BatchBuilder::new();
+        batch.push(&Record::new("a").key("k"), Timestamp(7)).expect("it fits");
+        batch.push(&Record::new("b").key("k").header("h", "x"), Timestamp(5)).expect("it fits");
+        batch.take()
+    }
+
+    /// The batch with a field changed and its CRC right again.
+    fn with<const N: usize>(at: usize, value: [u8; N]) -> Vec<u8> {
+        let mut bytes = batch();
+        put_field(&mut bytes, at, value);
+        let crc = crc_of(&bytes);
+        put_field(&mut bytes, CRC_AT, crc.to_be_bytes());
+        bytes
+    }
+
+    #[test]
+    fn a_producer_s_batch_is_taken_and_not_a_byte_of_it_changes() {
+        let mut bytes = batch();
+        let checked = check(&mut bytes, &mut { usize::MAX }).expect("a good batch");
+        let found = (checked.count, checked.max_timestamp, checked.has_keyless, checked.transaction);
+        assert_eq!(found, (2, Timestamp(7), false, None));
+        assert_eq!(bytes, batch());
+    }
+
+    #[test]
+    fn whatever_lies_is_refused() {
+        let reason = |mut bytes: Vec<u8>| check(&mut bytes, &mut { usize::MAX }).expect_err("it was taken").to_string();
+        let cases = [
+            (vec![], "0 of 61"),
+            (batch()[..70].to_vec(), "70 of"),
+            ([batch(), batch()].concat(), "one batch at a time"),
+            (with(MAGIC_AT, [1]), "magic 1"),
+            (with(ATTRIBUTES_AT, [0, 1 << 5]), "control"),
+            (with(ATTRIBUTES_AT, [0, 1 << 4]), "no producer id"),
+            (with(ATTRIBUTES_AT, [0, 1 << 3]), "does not give"),
+            (with(ATTRIBUTES_AT, [0, 1 << 6]), "does not give"),
+            (with(ATTRIBUTES_AT, [0, 5]), "codec is unknown"),
+            (with(RECORDS_COUNT_AT, 0_i32.to_be_bytes()), "as many records as offsets"),
+            (with(RECORDS_COUNT_AT, 1_i32.to_be_bytes()), "as many records as offsets"),
+            (with(LAST_OFFSET_DELTA_AT, 2_i32.to_be_bytes()), "as many records as offsets"),
+            (with(BATCH_LENGTH_AT, (-1_i32).to_be_bytes()), "length"),
+        ];
+        for (bytes, part) in cases {
+            let reason = reason(bytes);
+            assert!(reason.contains(part), "{reason:?} does not speak of {part:?}");
+        }
+        let mut both = with(RECORDS_COUNT_AT, 3_i32.to_be_bytes());
+        put_field(&mut both, LAST_OFFSET_DELTA_AT, 2_i32.to_be_bytes());
+        let crc = crc_of(&both);
+        put_field(&mut both, CRC_AT, crc.to_be_bytes());
+        assert!(reason(both).contains("does not lie within"), "three records where there are two");
+        let mut flipped = batch();
+        *flipped.last_mut().expect("a byte") ^= 1;
+        assert!(matches!(check(&mut flipped, &mut { usize::MAX }), Err(BatchError::CrcMismatch { .. })));
+    }
+
+    #[test]
+    fn a_latest_timestamp_that_lies_is_set_right() {
+        let mut bytes = with(MAX_TIMESTAMP_AT, 999_i64.to_be_bytes());
+        check(&mut bytes, &mut { usize::MAX }).expect("a good batch otherwise");
+        assert_eq!(bytes, batch());
+    }
+
+    #[test]
+    fn a_record_without_a_key_is_seen() {
+        let mut batch = BatchBuilder::new();
+        batch.push(&Record::new("a").key(""), Timestamp(7)).expect("it fits");
+        assert!(!check(batch.seal(), &mut { usize::MAX }).expect("good").has_keyless, "an empty key is a key");
+        batch.push(&Record::new("a"), Timestamp(7)).expect("it fits");
+        assert!(check(batch.seal(), &mut { usize::MAX }).expect("good").has_keyless);
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_are_refused_or_can_be_read_to_the_end(
+            flips in proptest::collection::vec((any::<u16>(), any::<u8>()), 0..4),
+            cut in 0..9_usize,
+            is_summed: bool,
+        ) {
+            let mut bytes = batch();
+            for (at, byte) in flips {
+                let at = usize::from(at) % bytes.len();
+                bytes[at] ^= byte;
+            }
+            bytes.truncate(bytes.len() - cut / 4);
+            if is_summed {
+                let crc = crc_of(&bytes);
+                put_field(&mut bytes, CRC_AT, crc.to_be_bytes());
+            }
+            if let Ok(checked) = check(&mut bytes, &mut { usize::MAX }) {
+                let batch = BatchView::parse(&bytes).expect("it was taken");
+                prop_assert!(batch.verify().is_ok());
+                prop_assert_eq!(batch.header().end_offset(), u64::from(checked.count));
+            }
+        }
+    }
+}

@@ -1,0 +1,6 @@
+//! Argument types and option groups that several commands share.
+
+pub(crate) mod units;
+pub(crate) mod position;
+pub(crate) mod storage;
+pub(crate) mod node;

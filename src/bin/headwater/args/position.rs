@@ -1,0 +1,76 @@
+//! A place in a topic as people say it: an offset, a time, or an end.
+
+use std::time::SystemTime;
+
+use headwater::{Start, Timestamp};
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
+
+use crate::args::units::span;
+
+/// Reads `earliest`, `latest`, an offset, or what [`time`] reads but for numbers.
+pub(crate) fn place(text: &str) -> Result<Start, String> {
+    match text {
+        "earliest" => Ok(Start::Earliest),
+        "latest" => Ok(Start::Latest),
+        offset if is_number(offset) => offset.parse().map(Start::Offset).map_err(|_| format!("{text} is no offset")),
+        moment => time(moment).map(Start::Timestamp),
+    }
+}
+
+/// Reads a time: how long ago (`-90s`, `-15m`, `-1h`, `-7d`, `-2w`), a date, a date with a time of day, which are UTC unless
+/// they say otherwise, or milliseconds since 1970.
+pub(crate) fn time(text: &str) -> Result<Timestamp, String> {
+    let refuse = || {
+        format!(
+            "{text:?} is neither a place nor a time; such are 42, 2013-06-01, 2013-06-01T08:30, -1h, earliest, latest"
+        )
+    };
+    if let Some(ago) = text.strip_prefix('-').and_then(|ago| span(ago).ok()) {
+        return SystemTime::now().checked_sub(ago).map(Timestamp::from).ok_or_else(refuse);
+    }
+    if is_number(text) {
+        return text.parse().map(Timestamp).map_err(|_| refuse());
+    }
+    let of_zone = |text: &str| text.parse::<jiff::Timestamp>().ok();
+    let in_utc = |text: &str| {
+        text.parse::<DateTime>().ok()?.to_zoned_datetime(TimeZone::UTC).ok().map(|zoned| zoned.timestamp())
+    };
+    of_zone(text).or_else(|| in_utc(text)).map(|time| Timestamp(time.as_millisecond())).ok_or_else(refuse)
+}
+
+/// A time as [`time`] reads it back: `2013-06-01T04:00:00Z`.
+pub(crate) fn show(time: Timestamp) -> String {
+    jiff::Timestamp::from_millisecond(time.0).map_or_else(|_| time.0.to_string(), |time| time.to_string())
+}
+
+fn is_number(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_place_is_an_offset_a_time_or_an_end() {
+        let june = Timestamp(1_370_044_800_000);
+        for (text, expected) in [
+            ("42", Start::Offset(42)),
+            ("earliest", Start::Earliest),
+            ("latest", Start::Latest),
+            ("2013-06-01", Start::Timestamp(june)),
+            ("2013-06-01T00:00", Start::Timestamp(june)),
+            ("2013-06-01 00:00:00", Start::Timestamp(june)),
+            ("2013-06-01T02:00:00+02:00", Start::Timestamp(june)),
+        ] {
+            assert_eq!(place(text), Ok(expected), "{text}");
+        }
+        assert_eq!((time("1370044800000"), show(june)), (Ok(june), "2013-06-01T00:00:00Z".into()));
+        let hour_ago = time("-1h").unwrap().0 - Timestamp::from(SystemTime::now()).0;
+        assert!((-3_660_000..=-3_600_000).contains(&hour_ago), "{hour_ago}");
+        for wrong in ["", "-", "-h", "-1y", "june", "2013-13-01", "99999999999999999999", "-99999999999999999999w"] {
+            place(wrong).expect_err(wrong);
+        }
+    }
+}

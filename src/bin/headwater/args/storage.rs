@@ -1,0 +1,49 @@
+//! The options of every command that opens a data directory.
+
+use std::path::Path;
+
+use clap::{Args, ValueEnum};
+use headwater::{Broker, BrokerBuilder, OnDamage};
+
+use crate::args::units::amount;
+
+const HEADING: &str = "Options for a data directory";
+
+#[derive(Args)]
+pub(crate) struct Storage {
+    /// What to do about corrupt records. A cluster node ignores this and repairs them from the others [default: refuse]
+    #[arg(long, alias = "on-corruption", value_name = "POLICY", global = true, help_heading = HEADING)]
+    on_damage: Option<Policy>,
+    /// Refuse writes that would leave less than this free on the disk: bytes, also with K, M or G [default: 64M]
+    #[arg(long, alias = "min-free", value_name = "BYTES", value_parser = amount, global = true, help_heading = HEADING)]
+    min_free_bytes: Option<u64>,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Policy {
+    /// Stop with an error that names the file and the offsets
+    Refuse,
+    /// Go on with the next valid batch, and print the offsets that were skipped
+    Skip,
+    /// Skip, after copying the file to quarantine/ in the data directory
+    Quarantine,
+}
+
+impl Storage {
+    /// Returns a builder for the broker of `dir` with these options.
+    pub(crate) fn builder(&self, dir: &Path) -> BrokerBuilder {
+        let builder = Broker::builder().data_dir(dir).on_damage(match self.on_damage {
+            None | Some(Policy::Refuse) => OnDamage::Refuse,
+            Some(Policy::Skip) => OnDamage::Skip,
+            Some(Policy::Quarantine) => OnDamage::Quarantine,
+        });
+        match self.min_free_bytes {
+            Some(bytes) => builder.min_free_bytes(bytes),
+            None => builder,
+        }
+    }
+
+    pub(crate) fn is_given(&self) -> bool {
+        self.on_damage.is_some() || self.min_free_bytes.is_some()
+    }
+}

@@ -1,0 +1,235 @@
+//! The topics of a directory, with a broker that lives as long as the command does.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use headwater::client::Positions;
+use headwater::memory;
+use headwater::{
+    Acks, Acl, Alert, Broker, BrokerBuilder, Consumer, Error, GroupListing, GroupMember, IsolationLevel, Offset,
+    PartitionId, Producer, Quota, QuotaEntity, Record, RecordMetadata, Start, TopicConfig, TopicName, TopicPartition,
+    User,
+};
+
+use crate::backend::{Reader, See, Settings, Store};
+use crate::exit::{Failure, harmless, note};
+
+/// How long closing may take; what was acked is safe without it.
+const CLOSE: Duration = Duration::from_secs(30);
+
+/// A broker in this process.
+pub(crate) struct Embedded {
+    broker: Broker,
+    _warnings: Warnings,
+    /// What was used last, to be used again.
+    producer: Option<(TopicName, Acks, Producer)>,
+    isolation_level: IsolationLevel,
+}
+
+/// Prints the broker's alerts on the standard error when it is dropped, so also when the command fails. They say what
+/// recovery has cut and what was skipped.
+struct Warnings(memory::Consumer<Alert>);
+
+impl Drop for Warnings {
+    fn drop(&mut self) {
+        loop {
+            match self.0.try_recv() {
+                Ok(Some(alert)) => note(format_args!("alert {}", harmless(&alert.to_string()))),
+                Err(memory::RecvError::Lagged(lag)) => note(format_args!("alert {} more not shown", lag.missed)),
+                Ok(None) | Err(_) => return,
+            }
+        }
+    }
+}
+
+impl Embedded {
+    /// Opens a directory, or makes it.
+    pub(crate) fn open(builder: BrokerBuilder) -> Result<Self, Failure> {
+        let broker = builder.open()?;
+        let warnings = Warnings(broker.alerts()?);
+        Ok(Self { broker, _warnings: warnings, producer: None, isolation_level: IsolationLevel::default() })
+    }
+
+    fn open_topic(&self, topic: &TopicName) -> Result<headwater::Topic, Failure> {
+        Ok(self.broker.topic(topic.as_str()).open()?)
+    }
+}
+
+impl Store for Embedded {
+    fn topics(&mut self) -> Result<Vec<TopicName>, Failure> {
+        Ok(self.broker.topics().into_iter().filter(|name| !name.is_internal()).collect())
+    }
+
+    fn config(&mut self, topic: &TopicName) -> Result<TopicConfig, Failure> {
+        Ok(TopicConfig::clone(&self.open_topic(topic)?.config()))
+    }
+
+    fn create(
+        &mut self,
+        topic: &TopicName,
+        partitions: Option<PartitionId>,
+        settings: &Settings,
+    ) -> Result<(), Failure> {
+        let mut config = TopicConfig::default();
+        set(&mut config, partitions, settings)?;
+        self.broker.topic(topic.as_str()).config(config).create()?;
+        Ok(())
+    }
+
+    fn alter(
+        &mut self,
+        topic: &TopicName,
+        partitions: Option<PartitionId>,
+        settings: &Settings,
+    ) -> Result<(), Failure> {
+        let topic = self.open_topic(topic)?;
+        // Once before, since nobody may refuse in the middle of altering.
+        set(&mut TopicConfig::clone(&topic.config()), partitions, settings)?;
+        Ok(topic.alter(|config| {
+            let _ = set(config, partitions, settings);
+        })?)
+    }
+
+    fn delete(&mut self, topic: &TopicName) -> Result<(), Failure> {
+        Ok(self.broker.delete_topic(topic.as_str())?)
+    }
+
+    fn offsets(&mut self, topic: &TopicName, place: Start) -> Result<Vec<Offset>, Failure> {
+        let topic = self.open_topic(topic)?;
+        let partitions = 0..topic.config().partitions;
+        if let Start::Offset(offset) = place {
+            return Ok(partitions.map(|_| offset).collect());
+        }
+        let mut reader = topic.consumer(Start::Earliest).isolation_level(self.isolation_level).build()?;
+        let named = |partition| TopicPartition { topic: topic.name().clone(), partition };
+        Ok(partitions.map(|partition| reader.seek_to(&named(partition), place)).collect::<Result<_, Error>>()?)
+    }
+
+    fn send(&mut self, topic: &TopicName, acks: Acks, records: &[Record<'_>]) -> Result<Vec<RecordMetadata>, Failure> {
+        let last = self.producer.take().filter(|(name, theirs, _)| name == topic && *theirs == acks);
+        let producer = match last {
+            Some((.., producer)) => producer,
+            None => self.open_topic(topic)?.producer_builder().acks(acks).build()?,
+        };
+        let (.., producer) = self.producer.insert((topic.clone(), acks, producer));
+        Ok(producer.send_batch(records).map_err(Error::from)?)
+    }
+
+    fn set_isolation_level(&mut self, level: IsolationLevel) {
+        self.isolation_level = level;
+    }
+
+    fn reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure> {
+        let topics: BTreeSet<String> = from.keys().map(|place| place.topic.to_string()).collect();
+        let mut consumer =
+            self.broker.reader(Start::Earliest).topics(topics).isolation_level(self.isolation_level).build()?;
+        for (place, _) in consumer.positions() {
+            match from.get(&place) {
+                Some(offset) => consumer.seek(&place, *offset)?,
+                None => consumer.pause(&place)?,
+            }
+        }
+        Ok(Box::new(Reading(consumer)))
+    }
+
+    fn member(&mut self, group: &str, topic: &TopicName, start: Start) -> Result<Box<dyn Reader + '_>, Failure> {
+        self.broker.group(group).evict_unreachable_members()?;
+        let member = self.broker.consumer(group, start).topics([topic.as_str()]);
+        Ok(Box::new(Reading(member.isolation_level(self.isolation_level).build()?)))
+    }
+
+    fn groups(&mut self) -> Result<Vec<GroupListing>, Failure> {
+        Ok(self.broker.groups()?)
+    }
+
+    fn members(&mut self, group: &str) -> Result<Vec<GroupMember>, Failure> {
+        match self.broker.group(group).describe() {
+            Err(Error::UnknownGroup { .. }) => Ok(Vec::new()),
+            described => Ok(described?.members),
+        }
+    }
+
+    fn committed(&mut self, group: &str) -> Result<Vec<(TopicPartition, Offset)>, Failure> {
+        let offsets = self.broker.group(group).offsets()?;
+        Ok(offsets.into_iter().map(|committed| (committed.partition, committed.offset)).collect())
+    }
+
+    fn count_unreadable(&mut self, group: &str) -> Result<BTreeMap<TopicPartition, u64>, Failure> {
+        let committed = self.broker.group(group).offsets()?;
+        Ok(committed.iter().map(|it| (it.partition.clone(), it.log.end.saturating_sub(it.offset) - it.lag())).collect())
+    }
+
+    fn set_offsets(&mut self, group: &str, places: &[(TopicPartition, Offset)]) -> Result<(), Failure> {
+        Ok(self.broker.group(group).set_offsets(places, "")?)
+    }
+
+    fn delete_group(&mut self, group: &str) -> Result<(), Failure> {
+        Ok(self.broker.group(group).delete()?)
+    }
+
+    fn acls(&mut self) -> Result<Vec<Acl>, Failure> {
+        Ok(self.broker.acls().list()?)
+    }
+
+    fn add_acls(&mut self, acls: &[Acl]) -> Result<(), Failure> {
+        Ok(self.broker.acls().add(acls.iter().cloned())?)
+    }
+
+    fn remove_acls(&mut self, acls: &[Acl]) -> Result<(), Failure> {
+        self.broker.acls().remove(|acl| acls.contains(acl))?;
+        Ok(())
+    }
+
+    fn users(&mut self) -> Result<Vec<User>, Failure> {
+        Ok(self.broker.users().list()?)
+    }
+
+    fn set_password(&mut self, user: &str, password: &str) -> Result<(), Failure> {
+        Ok(self.broker.users().add(user, password)?)
+    }
+
+    fn remove_user(&mut self, user: &str) -> Result<bool, Failure> {
+        Ok(self.broker.users().remove(user)?)
+    }
+
+    fn quotas(&mut self) -> Result<Vec<(QuotaEntity, Quota)>, Failure> {
+        Ok(self.broker.quotas().list()?)
+    }
+
+    fn set_quota(&mut self, entity: &QuotaEntity, quota: Quota) -> Result<(), Failure> {
+        Ok(self.broker.quotas().set(entity.clone(), quota)?)
+    }
+
+    fn close(self: Box<Self>) -> Result<(), Failure> {
+        drop(self.producer);
+        Ok(self.broker.close(CLOSE)?)
+    }
+}
+
+fn set(config: &mut TopicConfig, partitions: Option<PartitionId>, settings: &Settings) -> Result<(), Error> {
+    config.partitions = partitions.unwrap_or(config.partitions);
+    settings.iter().try_for_each(|(name, value)| config.set(name, value))
+}
+
+/// A consumer of this process.
+struct Reading(Consumer);
+
+impl Reader for Reading {
+    fn poll(&mut self, wait: Duration, see: &mut See<'_>) -> Result<(), Failure> {
+        let Some(batch) = self.0.poll(wait)? else { return Ok(()) };
+        batch.iter().try_for_each(|record| see(record.topic(), record.partition(), *record))
+    }
+
+    fn positions(&self) -> Positions {
+        let paused = self.0.paused();
+        self.0.positions().into_iter().filter(|(place, _)| !paused.contains(place)).collect()
+    }
+
+    fn commit(&mut self, done: &Positions) -> Result<(), Failure> {
+        Ok(self.0.commit_offsets(done.iter().map(|(place, offset)| (place.clone(), *offset)))?)
+    }
+
+    fn leave(self: Box<Self>) -> Result<(), Failure> {
+        Ok(())
+    }
+}

@@ -1,0 +1,301 @@
+//! The topics of a broker that runs, over Kafka's protocol.
+
+use std::collections::BTreeMap;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use headwater::client::{Client, ClientError, Member, Positions, Sending};
+use headwater::{
+    Acks, Acl, GroupListing, GroupMember, IsolationLevel, Offset, PartitionId, Quota, QuotaEntity, Record,
+    RecordMetadata, RecordView, Start, TopicConfig, TopicName, TopicPartition, User,
+};
+
+use crate::backend::{Reader, See, Settings, Store};
+use crate::exit::Failure;
+use crate::signal;
+
+/// How long a member without partitions waits before it asks again.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// How long nothing may succeed before that is told, where it did before; and how long one try is after the other.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// For how long something has failed that may succeed again: at another node, or when a new one leads.
+#[derive(Default)]
+struct Patience(Option<Instant>);
+
+impl Patience {
+    /// After a failure: waits for a moment, and has the client find a node that answers.
+    ///
+    /// # Errors
+    /// The failure, where no waiting helps, or has helped for long; that somebody has said that it is enough.
+    fn bear(&mut self, client: &mut Client, error: ClientError) -> Result<(), Failure> {
+        if !error.may_pass() || self.0.get_or_insert_with(Instant::now).elapsed() > PATIENCE {
+            return Err(error.into());
+        }
+        sleep(PAUSE);
+        if signal::is_told() {
+            return Err(Failure::stopped());
+        }
+        client.look_elsewhere();
+        Ok(())
+    }
+}
+
+/// A broker elsewhere.
+pub(crate) struct Remote(pub(crate) Client);
+
+impl Store for Remote {
+    fn topics(&mut self) -> Result<Vec<TopicName>, Failure> {
+        Ok(self.0.topics()?)
+    }
+
+    fn config(&mut self, topic: &TopicName) -> Result<TopicConfig, Failure> {
+        let mut config = TopicConfig::default();
+        config.partitions = self.0.partitions(topic)?;
+        for (name, value) in self.0.settings(topic.as_str())? {
+            // Kafka has more of them, which mean nothing here.
+            let _ = config.set(&name, &value);
+        }
+        Ok(config)
+    }
+
+    fn create(
+        &mut self,
+        topic: &TopicName,
+        partitions: Option<PartitionId>,
+        settings: &Settings,
+    ) -> Result<(), Failure> {
+        let mut patience = Patience::default();
+        loop {
+            match self.0.create_topic(topic.as_str(), partitions, settings) {
+                Err(error) if error.may_pass() => patience.bear(&mut self.0, error)?,
+                made => match made.map_err(Failure::from) {
+                    // The answer to an earlier try was lost.
+                    Err(Failure::Because { kind: "topic_exists", .. }) if patience.0.is_some() => return Ok(()),
+                    made => return made,
+                },
+            }
+        }
+    }
+
+    fn alter(
+        &mut self,
+        topic: &TopicName,
+        partitions: Option<PartitionId>,
+        settings: &Settings,
+    ) -> Result<(), Failure> {
+        if !settings.is_empty() {
+            self.0.alter_settings(topic.as_str(), settings)?;
+        }
+        if let Some(partitions) = partitions {
+            self.0.add_partitions(topic.as_str(), partitions)?;
+        }
+        Ok(())
+    }
+
+    fn delete(&mut self, topic: &TopicName) -> Result<(), Failure> {
+        Ok(self.0.delete_topic(topic.as_str())?)
+    }
+
+    fn offsets(&mut self, topic: &TopicName, place: Start) -> Result<Vec<Offset>, Failure> {
+        Ok(self.0.offsets(topic, place)?)
+    }
+
+    fn send(&mut self, topic: &TopicName, acks: Acks, records: &[Record<'_>]) -> Result<Vec<RecordMetadata>, Failure> {
+        let (mut sending, mut patience) = (Sending::new(topic, acks, records), Patience::default());
+        while let Err(error) = self.0.send(&mut sending) {
+            patience.bear(&mut self.0, error)?;
+        }
+        Ok(sending.into_metadata())
+    }
+
+    fn set_isolation_level(&mut self, level: IsolationLevel) {
+        self.0.set_isolation_level(level);
+    }
+
+    fn reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure> {
+        let patience = Patience::default();
+        Ok(Box::new(Reading { client: &mut self.0, positions: from, membership: None, patience }))
+    }
+
+    fn member(&mut self, group: &str, topic: &TopicName, start: Start) -> Result<Box<dyn Reader + '_>, Failure> {
+        let (group, member) = (group.into(), Member::new(group, vec![topic.clone()]));
+        let membership = Some(Membership { group, member, start, due: Instant::now(), share: None });
+        let (positions, patience) = Default::default();
+        Ok(Box::new(Reading { client: &mut self.0, positions, membership, patience }))
+    }
+
+    fn groups(&mut self) -> Result<Vec<GroupListing>, Failure> {
+        Ok(self.0.groups()?)
+    }
+
+    fn members(&mut self, group: &str) -> Result<Vec<GroupMember>, Failure> {
+        Ok(self.0.members(group)?)
+    }
+
+    fn committed(&mut self, group: &str) -> Result<Vec<(TopicPartition, Offset)>, Failure> {
+        Ok(self.0.committed(group)?)
+    }
+
+    fn count_unreadable(&mut self, group: &str) -> Result<BTreeMap<TopicPartition, u64>, Failure> {
+        let committed = self.0.committed(group)?.into_iter();
+        // It takes the permission to read, which describing a group does not.
+        let count = |(place, offset)| self.0.count_unreadable(&place, offset).ok().map(|count| (place, count));
+        Ok(committed.filter_map(count).collect())
+    }
+
+    fn set_offsets(&mut self, group: &str, places: &[(TopicPartition, Offset)]) -> Result<(), Failure> {
+        Ok(self.0.set_offsets(group, places)?)
+    }
+
+    fn delete_group(&mut self, group: &str) -> Result<(), Failure> {
+        Ok(self.0.delete_group(group)?)
+    }
+
+    fn acls(&mut self) -> Result<Vec<Acl>, Failure> {
+        Ok(self.0.acls()?)
+    }
+
+    fn add_acls(&mut self, acls: &[Acl]) -> Result<(), Failure> {
+        Ok(self.0.add_acls(acls)?)
+    }
+
+    fn remove_acls(&mut self, acls: &[Acl]) -> Result<(), Failure> {
+        Ok(self.0.remove_acls(acls)?)
+    }
+
+    fn users(&mut self) -> Result<Vec<User>, Failure> {
+        Ok(self.0.users()?)
+    }
+
+    fn set_password(&mut self, user: &str, password: &str) -> Result<(), Failure> {
+        Ok(self.0.set_password(user, password)?)
+    }
+
+    fn remove_user(&mut self, user: &str) -> Result<bool, Failure> {
+        Ok(self.0.remove_user(user)?)
+    }
+
+    fn quotas(&mut self) -> Result<Vec<(QuotaEntity, Quota)>, Failure> {
+        Ok(self.0.quotas()?)
+    }
+
+    fn set_quota(&mut self, entity: &QuotaEntity, quota: Quota) -> Result<(), Failure> {
+        Ok(self.0.set_quota(entity, quota)?)
+    }
+
+    fn close(self: Box<Self>) -> Result<(), Failure> {
+        Ok(())
+    }
+}
+
+/// A reader, and its part in a group if it has one.
+struct Reading<'a> {
+    client: &'a mut Client,
+    positions: Positions,
+    membership: Option<Membership>,
+    patience: Patience,
+}
+
+struct Membership {
+    group: String,
+    member: Member,
+    /// Where it begins in partitions for which nothing is committed.
+    start: Start,
+    /// When the group is to hear of it again.
+    due: Instant,
+    /// What it is to read, as long as it is not known from where on.
+    share: Option<Vec<TopicPartition>>,
+}
+
+impl Reading<'_> {
+    /// Says that the member lives, and takes up what it is to read.
+    fn beat(&mut self) -> Result<(), ClientError> {
+        let Some(Membership { group, member, start, due, share }) = &mut self.membership else { return Ok(()) };
+        if Instant::now() >= *due {
+            *share = self.client.beat(member)?.or(share.take());
+            *due = Instant::now() + member.interval();
+        }
+        let Some(places) = &share else { return Ok(()) };
+        let committed: Positions = self.client.committed(group)?.into_iter().collect();
+        let mut positions = Positions::new();
+        for place in places {
+            let position = match self.positions.get(place).or_else(|| committed.get(place)) {
+                Some(position) => *position,
+                None => self.client.offsets(&place.topic, *start)?[place.partition as usize],
+            };
+            positions.insert(place.clone(), position);
+        }
+        (self.positions, *share) = (positions, None);
+        Ok(())
+    }
+
+    fn read(&mut self, wait: Duration, see: &mut See<'_>) -> Result<(), Ended> {
+        self.beat()?;
+        if self.positions.is_empty() {
+            sleep(wait.min(PAUSE));
+            return Ok(());
+        }
+        let see = &mut |place: &TopicPartition, record: RecordView<'_>| {
+            see(&place.topic, place.partition, record).map_err(Ended::There)
+        };
+        self.client.fetch(&mut self.positions, wait, see)
+    }
+}
+
+/// Why reading has ended.
+enum Ended {
+    /// At the broker.
+    Here(ClientError),
+    /// Where the records go.
+    There(Failure),
+}
+
+impl From<ClientError> for Ended {
+    fn from(error: ClientError) -> Self {
+        Self::Here(error)
+    }
+}
+
+impl Reader for Reading<'_> {
+    fn poll(&mut self, wait: Duration, see: &mut See<'_>) -> Result<(), Failure> {
+        match self.read(wait, see) {
+            Ok(()) => {
+                self.patience = Patience::default();
+                Ok(())
+            }
+            Err(Ended::Here(error)) => self.patience.bear(self.client, error),
+            Err(Ended::There(failure)) => Err(failure),
+        }
+    }
+
+    fn positions(&self) -> Positions {
+        self.positions.clone()
+    }
+
+    fn commit(&mut self, done: &Positions) -> Result<(), Failure> {
+        let done: Vec<_> = done.iter().map(|(place, offset)| (place.clone(), *offset)).collect();
+        let mut patience = Patience::default();
+        while let Some(membership) = &mut self.membership {
+            let Err(error) = self.client.commit(&membership.member, &done) else { break };
+            patience.bear(self.client, error)?;
+            membership.due = Instant::now();
+            while let Err(error) = self.beat() {
+                patience.bear(self.client, error)?;
+            }
+            if self.positions.is_empty() {
+                break; // it is another member now, and what was not committed comes again
+            }
+        }
+        Ok(())
+    }
+
+    fn leave(self: Box<Self>) -> Result<(), Failure> {
+        match self.membership.map_or(Ok(()), |membership| self.client.leave(membership.member)) {
+            // Who cannot say so has left all the same, a little later.
+            Err(error) if error.may_pass() => Ok(()),
+            left => Ok(left?),
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! `headwater backup`: a consistent copy of a data directory.
+//!
+//! The command reads the files itself, also while `headwater serve` has them. No request makes a broker write a backup.
+
+use std::io::ErrorKind;
+use std::path::PathBuf;
+
+use clap::Args;
+use headwater::Error;
+use serde::Serialize;
+
+use crate::args::storage::Storage;
+use crate::backend::target::DIR;
+use crate::commands::dump_verify::Damaged;
+use crate::exit::{Exit, Failure, note};
+use crate::output::Output;
+
+const EXAMPLES: &str = "\
+Examples:
+  headwater backup --dir data /backups/monday     # also while `headwater serve --dir data` runs
+  headwater verify /backups/monday
+  cp -a /backups/monday restored && headwater serve --dir restored";
+
+#[derive(Args)]
+#[command(after_long_help = EXAMPLES)]
+pub(crate) struct Backup {
+    /// Where to write the copy: a new or empty directory outside the data directory
+    target: PathBuf,
+    /// The data directory; a broker may have it meanwhile, and nothing is written to it
+    #[arg(long, default_value = DIR)]
+    dir: PathBuf,
+    #[command(flatten)]
+    storage: Storage,
+}
+
+#[derive(Serialize)]
+struct Written {
+    backup: String,
+    topics: usize,
+    bytes: u64,
+    damage: Vec<Damaged>,
+}
+
+pub(crate) fn backup(options: &Backup, output: &mut Output) -> Result<(), Failure> {
+    let report = options.storage.builder(&options.dir).backup(&options.target).map_err(|error| match &error {
+        Error::Io { source, .. } if source.kind() == ErrorKind::DirectoryNotEmpty => {
+            Failure::new(Exit::InTheWay, error.kind(), error.to_string())
+        }
+        _ => error.into(),
+    })?;
+    let damage: Vec<Damaged> = report.skipped.iter().map(Damaged::from).collect();
+    damage.iter().for_each(|damaged| note(format_args!("skipped {}", damaged.words())));
+    let (backup, topics, bytes) = (options.target.display().to_string(), report.topics, report.bytes);
+    let words = format!("backed up {topics} topic(s), {bytes} bytes, to {backup}");
+    output.say(&Written { backup, topics, bytes, damage }, words)
+}

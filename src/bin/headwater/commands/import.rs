@@ -1,0 +1,401 @@
+//! `headwater import`: a file of CSV or JSON lines becomes records of a topic.
+
+use std::borrow::Cow;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, stdin};
+use std::path::PathBuf;
+use std::time::{Instant, SystemTime};
+
+use clap::{Args, ValueEnum};
+use headwater::{OwnedRecord, PartitionId, Record, Timestamp, TopicName};
+use indicatif::{ProgressBar, ProgressStyle};
+use serde::Serialize;
+use serde_json::value::RawValue;
+
+use crate::args::position::time;
+use crate::backend::Store;
+use crate::backend::target::{Missing, Target};
+use crate::commands::dump_verify::is_damage_report;
+use crate::commands::produce::Sync;
+use crate::exit::{Exit, Failure, note};
+use crate::format::json_fields::Fields;
+use crate::format::json_line::Written;
+use crate::output::Output;
+use crate::signal::Stop;
+
+/// What is sent together: so many records, or bytes of values.
+const BATCH: usize = 2000;
+const BATCH_BYTES: usize = 512 << 10;
+/// In so many rows a column of times is looked for.
+const ROWS_AHEAD: usize = 1000;
+
+/// What is said of texts in another encoding.
+const NO_UTF8: &str = "it is no UTF-8; `iconv -f LATIN1 -t UTF-8` or the like makes it so";
+
+/// For `--time`: the time of the import.
+const NOW: &str = "now";
+
+/// What becomes of a file that has a line which is none.
+const UNREADABLE: &str = "invalid_record";
+
+#[derive(Args)]
+pub(crate) struct Import {
+    /// The file; `-` is the standard input
+    file: PathBuf,
+    /// The topic; it is made if it is not there
+    #[arg(long)]
+    topic: String,
+    /// The column or field that is the records' key
+    #[arg(long, value_name = "COLUMN")]
+    key: Option<String>,
+    /// The column or field that is the records' time; `now` for that of the import [default: the one column of a CSV file
+    /// that has dates with times and zones]
+    #[arg(long, value_name = "COLUMN")]
+    time: Option<String>,
+    /// What becomes of records without a time, where the others have one [default: the import ends there]
+    #[arg(long, value_enum)]
+    time_missing: Option<Timeless>,
+    /// What the file is [default: by its name]
+    #[arg(long, value_enum)]
+    format: Option<Form>,
+    /// How many partitions the topic gets if it is made
+    #[arg(long, value_name = "NUMBER", default_value_t = 1)]
+    partitions: PartitionId,
+    #[command(flatten)]
+    acks: Sync,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// What becomes of a record without a time.
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Timeless {
+    /// It is left out
+    Skip,
+    /// It gets the time of the import
+    Now,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Form {
+    /// A line of names, then a record a line, which becomes a JSON object
+    Csv,
+    /// A JSON value a line; records that `export` has written become what they were
+    Json,
+}
+
+#[derive(Serialize)]
+struct Imported<'a> {
+    topic: &'a str,
+    records: u64,
+    /// Those without a time.
+    skipped: u64,
+    /// The column that their times are from; null for the time of the import.
+    time: Option<&'a str>,
+    seconds: f64,
+}
+
+pub(crate) fn import(options: &Import, output: &mut Output) -> Result<(), Failure> {
+    let topic = TopicName::new(&options.topic).map_err(headwater::Error::from)?;
+    let form = options.form()?;
+    let started = Instant::now();
+    let stop = Stop::listen_briefly()?;
+    let (input, progress) = open(&options.file)?;
+    let mut store = options.target.open(Missing::Made)?;
+    let mut batch = Batch {
+        options,
+        store: &mut *store,
+        topic: &topic,
+        stop,
+        records: Vec::new(),
+        bytes: 0,
+        is_made: false,
+        sent: 0,
+        skipped: 0,
+    };
+    let named = options.time.as_deref().filter(|name| *name != NOW);
+    let read = match form {
+        Form::Csv => options.read_csv(input, &mut batch),
+        Form::Json => options.read_lines(BufReader::new(input), named, &mut batch),
+    };
+    progress.finish_and_clear();
+    // What stands before a line that cannot be read is imported. Where sending has failed it would fail again.
+    let is_to_be_sent = match &read {
+        Ok(_) => true,
+        Err(Failure::Because { exit: Exit::Stopped, .. } | Failure::Because { kind: UNREADABLE, .. }) => {
+            !batch.records.is_empty()
+        }
+        Err(_) => false,
+    };
+    let sent = if is_to_be_sent { batch.send() } else { Ok(()) };
+    let Batch { sent: records, skipped, .. } = batch;
+    let before = |failure: Failure| match records {
+        0 => failure,
+        records => failure.and(format_args!("{records} records before that were imported")),
+    };
+    let time = read.and_then(|time| sent.map(|()| time)).map_err(before)?;
+    let (time, seconds) = (time.as_deref(), started.elapsed().as_secs_f64());
+    let of =
+        time.map_or_else(|| "of the import; --time COLUMN names another".into(), |column| format!("from {column}"));
+    let less = if skipped > 0 { format!("; {skipped} without a time were left out") } else { String::new() };
+    let words = format!("{records} records imported to {topic} in {seconds:.1} s; their times are {of}{less}");
+    output.say(&Imported { topic: topic.as_str(), records, skipped, time, seconds }, words)?;
+    store.close()
+}
+
+/// Opens the file, with a bar on terminals that shows how far it was read.
+fn open(path: &PathBuf) -> Result<(Box<dyn Read>, ProgressBar), Failure> {
+    if path.as_os_str() == "-" {
+        return Ok((Box::new(stdin()), ProgressBar::hidden()));
+    }
+    let failed = |error| Failure::file(path.display(), &error);
+    let file = File::open(path).map_err(failed)?;
+    let style =
+        ProgressStyle::with_template("{bar:40} {bytes} of {total_bytes}, {eta} left").expect("it is well formed");
+    let progress = ProgressBar::new(file.metadata().map_err(failed)?.len()).with_style(style);
+    Ok((Box::new(progress.wrap_read(file)), progress))
+}
+
+/// Records that are sent together.
+struct Batch<'a> {
+    options: &'a Import,
+    store: &'a mut dyn Store,
+    topic: &'a TopicName,
+    stop: Stop,
+    records: Vec<OwnedRecord>,
+    bytes: usize,
+    /// Whether the topic is there. A file that is refused at its first line leaves none.
+    is_made: bool,
+    sent: u64,
+    skipped: u64,
+}
+
+impl Batch<'_> {
+    /// Takes a record, or notes that there was one which is to be left out.
+    fn add(&mut self, record: Option<OwnedRecord>) -> Result<(), Failure> {
+        let Some(record) = record else {
+            self.skipped += 1;
+            return Ok(());
+        };
+        self.bytes += record.value.as_ref().map_or(0, Vec::len);
+        self.records.push(record);
+        if self.stop.is_told() {
+            return Err(Failure::stopped());
+        }
+        if self.records.len() >= BATCH || self.bytes >= BATCH_BYTES { self.send() } else { Ok(()) }
+    }
+
+    fn send(&mut self) -> Result<(), Failure> {
+        if !self.is_made {
+            match self.store.create(self.topic, Some(self.options.partitions), &[]) {
+                Err(Failure::Because { kind: "topic_exists", .. }) => {}
+                made => made?,
+            }
+            self.is_made = true;
+        }
+        if !self.records.is_empty() {
+            let records: Vec<Record<'_>> = self.records.iter().map(OwnedRecord::as_record).collect();
+            self.store.send(self.topic, self.options.acks.acks(), &records)?;
+            self.sent += records.len() as u64;
+            self.records.clear();
+            self.bytes = 0;
+        }
+        Ok(())
+    }
+}
+
+impl Import {
+    fn form(&self) -> Result<Form, Failure> {
+        let extension = self.file.extension().and_then(|extension| extension.to_str()).unwrap_or_default();
+        match (self.format, extension) {
+            (Some(form), _) => Ok(form),
+            (None, "csv") => Ok(Form::Csv),
+            (None, "json" | "jsonl" | "ndjson") => Ok(Form::Json),
+            _ => {
+                Err(Failure::usage(format!("what {} is does not show: say --format csv or json", self.file.display())))
+            }
+        }
+    }
+
+    fn wrong(&self, line: u64, why: impl std::fmt::Display) -> Failure {
+        Failure::new(Exit::Failed, UNREADABLE, format!("{} line {line}: {why}", self.file.display()))
+    }
+
+    /// Refuses to say what becomes of records without a time where none has one.
+    fn check_timeless(&self, has_times: bool) -> Result<(), Failure> {
+        match self.time_missing {
+            Some(_) if !has_times => Err(Failure::usage(
+                "--time-missing is for records without a time where the others have one: --time COLUMN says where those are",
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// The time that stands in a column; `None` if the record is to be left out for want of one.
+    fn time_in(&self, column: &str, text: &str) -> Result<Option<Timestamp>, String> {
+        match self.time_missing {
+            _ if !text.is_empty() => time(text).map(Some).map_err(|error| format!("{column}: {error}")),
+            Some(Timeless::Skip) => Ok(None),
+            Some(Timeless::Now) => Ok(Some(SystemTime::now().into())),
+            None => Err(format!(
+                "{column} is empty, and the records' times are from there; --time-missing skip leaves such records out, \
+                 --time-missing now gives them the time of the import"
+            )),
+        }
+    }
+
+    /// Sends the rows of a CSV file. The column that the times are from, if there is one.
+    fn read_csv(&self, input: Box<dyn Read>, batch: &mut Batch<'_>) -> Result<Option<String>, Failure> {
+        let mut rows = csv::Reader::from_reader(input);
+        let names = rows.headers().map_err(|error| self.wrong(1, reason(&error)))?.clone();
+        if let Some(name) =
+            names.iter().enumerate().find(|(at, name)| names.iter().take(*at).any(|other| other == *name))
+        {
+            return Err(self.wrong(1, format_args!("two columns have the name {:?}", name.1)));
+        }
+        let column = |name: &str| {
+            let known = || names.iter().collect::<Vec<_>>().join(", ");
+            let at = names.iter().position(|known| known == name);
+            at.ok_or_else(|| Failure::usage(format!("there is no column {name:?}; there are {}", known())))
+        };
+        let key = self.key.as_deref().map(column).transpose()?;
+        let mut time_at = self.time.as_deref().filter(|name| *name != NOW).map(column).transpose()?;
+        let names_json: Vec<String> = names.iter().map(quoted).collect();
+        let (mut rows, mut ahead) = (rows.into_records(), Vec::new());
+        // The first rows may be some without a time.
+        let mut moments = Vec::new();
+        while self.time.is_none() && moments.is_empty() && ahead.len() < ROWS_AHEAD {
+            let Some(row) = rows.next() else { break };
+            moments = row.as_ref().map(moments_of).unwrap_or_default();
+            ahead.push(row);
+        }
+        if let [only] = moments[..] {
+            time_at = Some(only);
+        }
+        self.check_timeless(time_at.is_some())?;
+        for row in ahead.into_iter().chain(rows) {
+            let row = row.map_err(|error| self.wrong(rows_line(&error), reason(&error)))?;
+            let line = row.position().map_or(0, csv::Position::line);
+            let timestamp = match time_at {
+                Some(at) => self.time_in(&names[at], &row[at]).map_err(|error| self.wrong(line, error))?,
+                None => Some(SystemTime::now().into()),
+            };
+            let fields = names_json.iter().zip(&row).map(|(name, cell)| format!("{name}:{}", json(cell)));
+            let value = format!("{{{}}}", fields.collect::<Vec<_>>().join(","));
+            let key = key.map(|at| row[at].as_bytes().to_vec());
+            let record = |timestamp| OwnedRecord { key, value: Some(value.into()), headers: Vec::new(), timestamp };
+            batch.add(timestamp.map(record))?;
+        }
+        Ok(time_at.map(|at| names[at].to_owned()))
+    }
+
+    /// Sends the lines of a JSON file. The field that the times are from, if there is one.
+    fn read_lines(
+        &self,
+        mut input: impl BufRead,
+        time_of: Option<&str>,
+        batch: &mut Batch<'_>,
+    ) -> Result<Option<String>, Failure> {
+        self.check_timeless(time_of.is_some())?;
+        let (mut line, mut times) = (String::new(), time_of);
+        for number in 1.. {
+            line.clear();
+            let read = input.read_line(&mut line).map_err(|error| match error.kind() {
+                io::ErrorKind::InvalidData => self.wrong(number, NO_UTF8),
+                _ => Failure::file(self.file.display(), &error),
+            });
+            if read? == 0 {
+                break;
+            }
+            // Some programs begin a file with a mark that says that it is UTF-8.
+            let text = line.trim_start_matches('\u{feff}').trim();
+            if text.is_empty() {
+                continue;
+            }
+            let is_plain = self.key.is_some() || self.time.is_some();
+            if !is_plain && is_damage_report(text) {
+                note(format!("line {number} is a damage report of `dump`, and is not imported: {text}"));
+                continue;
+            }
+            let record = match Written::read(text).filter(|_| !is_plain) {
+                Some(written) => {
+                    times = Some("time");
+                    written.into_record().map(Some)
+                }
+                None => self.record(text, time_of),
+            };
+            batch.add(record.map_err(|error| self.wrong(number, error))?)?;
+        }
+        Ok(times.map(str::to_owned))
+    }
+
+    /// A record with a JSON text as its value; `None` if it is to be left out.
+    fn record(&self, text: &str, time_of: Option<&str>) -> Result<Option<OwnedRecord>, String> {
+        serde_json::from_str::<&RawValue>(text).map_err(|error| no_json(&error))?;
+        let field = |name: &str| {
+            let fields: Fields<'_> = serde_json::from_str(text).map_err(|error| no_json(&error))?;
+            let Some(value) = fields.get(name).map(RawValue::get) else { return Ok(None) };
+            let plain = |text: &str| serde_json::from_str::<Cow<'_, str>>(text).map(Cow::into_owned);
+            if value.starts_with('"') {
+                plain(value).map(Some).map_err(|error| error.to_string())
+            } else {
+                Ok(Some(value.to_owned()))
+            }
+        };
+        let timestamp = match time_of {
+            Some(name) => {
+                self.time_in(name, field(name)?.filter(|text| text != "null").as_deref().unwrap_or_default())?
+            }
+            None => Some(SystemTime::now().into()),
+        };
+        let key_of = |name: &String| field(name)?.ok_or_else(|| format!("there is no field {name:?}"));
+        let key = self.key.as_ref().map(key_of).transpose()?.map(String::into_bytes);
+        Ok(timestamp.map(|timestamp| OwnedRecord { key, value: Some(text.into()), headers: Vec::new(), timestamp }))
+    }
+}
+
+/// What is wrong with a row, in words.
+fn reason(error: &csv::Error) -> String {
+    match error.kind() {
+        csv::ErrorKind::Utf8 { .. } => NO_UTF8.into(),
+        csv::ErrorKind::UnequalLengths { expected_len, len, .. } => {
+            format!(
+                "the first line has {expected_len} fields, and this one {len}; a `\"` that is not closed does that, too"
+            )
+        }
+        _ => error.to_string(),
+    }
+}
+
+/// What is wrong with a line that should be JSON. The error itself calls it line 1.
+fn no_json(error: &serde_json::Error) -> String {
+    let words = error.to_string();
+    let what = words.split(" at line ").next().unwrap_or_default();
+    format!("it is no JSON: {what} at column {}", error.column())
+}
+
+fn rows_line(error: &csv::Error) -> u64 {
+    error.position().map_or(0, csv::Position::line)
+}
+
+/// The columns of a row that are dates with times and zones.
+fn moments_of(row: &csv::StringRecord) -> Vec<usize> {
+    let moments = row.iter().enumerate().filter(|(_, cell)| cell.parse::<jiff::Timestamp>().is_ok());
+    moments.map(|(at, _)| at).collect()
+}
+
+/// A cell as JSON: a number if it is written as JSON writes numbers, null if it is empty, and else a text.
+fn json(cell: &str) -> String {
+    let may_be_number = cell.starts_with(|first: char| first == '-' || first.is_ascii_digit());
+    match cell {
+        "" => "null".into(),
+        number if may_be_number && serde_json::from_str::<&RawValue>(number).is_ok_and(|raw| raw.get() == number) => {
+            number.into()
+        }
+        text => quoted(text),
+    }
+}
+
+fn quoted(text: &str) -> String {
+    serde_json::to_string(text).expect("a text is JSON")
+}

@@ -1,0 +1,85 @@
+//! `headwater perf ring`: numbers between threads, through a memory topic.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use headwater::{Broker, Error, memory};
+
+use super::Plot;
+use crate::commands::perf::meter::Meter;
+use crate::exit::Failure;
+use crate::output::Output;
+
+/// One value in so many carries the time at which it was sent; the others are 0.
+const TIMED: u64 = 64;
+
+#[derive(Args)]
+pub(crate) struct Ring {
+    /// How many values each producer sends
+    #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u64).range(1..))]
+    records: u64,
+    /// How many values the ring holds. At full speed a value waits behind that many
+    #[arg(long, default_value_t = 1024)]
+    capacity: usize,
+    /// Threads that send
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
+    producers: u64,
+    /// Threads that receive, each of them every value
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
+    consumers: u64,
+    #[command(flatten)]
+    plot: Plot,
+}
+
+impl Ring {
+    pub(super) fn measure(&self, output: &mut Output) -> Result<(), Failure> {
+        let topic = Broker::in_memory()?.memory_topic::<u64>("ring").capacity(self.capacity).create()?;
+        let consumers: Vec<_> = (0..self.consumers).map(|_| topic.consumer()).collect();
+        let producers = (0..self.producers).map(|_| topic.producer()).collect::<Result<Vec<_>, _>>()?;
+        let (started, count) = (Instant::now(), self.records * self.producers);
+        let meter = thread::scope(|scope| {
+            let receiving =
+                consumers.into_iter().map(|consumer| scope.spawn(move || receive(consumer, started, count)));
+            let receiving: Vec<_> = receiving.collect();
+            let sending =
+                producers.into_iter().map(|producer| scope.spawn(move || send(producer, started, self.records)));
+            let sending: Vec<_> = sending.collect();
+            for thread in sending {
+                thread.join().expect("it does not panic")?;
+            }
+            let mut meter = Meter::since(started);
+            for thread in receiving {
+                meter.add(&thread.join().expect("it does not panic")?);
+            }
+            Ok::<_, Error>(meter)
+        })?;
+        let Self { producers, consumers, capacity, .. } = self;
+        let what = format!("from {producers} to {consumers} thread(s) through {capacity} places");
+        self.plot.tell(&meter.report(what, size_of::<u64>()), output)
+    }
+}
+
+fn send(mut producer: memory::Producer<u64>, started: Instant, count: u64) -> Result<(), Error> {
+    for at in 0..count {
+        let time = if at.is_multiple_of(TIMED) { started.elapsed().as_nanos() as u64 } else { 0 };
+        producer.send(time).map_err(Error::from)?;
+    }
+    Ok(())
+}
+
+fn receive(mut consumer: memory::Consumer<u64>, started: Instant, count: u64) -> Result<Meter, Error> {
+    let mut meter = Meter::since(started);
+    let mut since = 0;
+    for at in 1..=count {
+        let sent = consumer.recv().map_err(Error::from)?;
+        since += 1;
+        if sent > 0 {
+            meter.note(started.elapsed().saturating_sub(Duration::from_nanos(sent)), since);
+            since = 0;
+        } else if at == count {
+            meter.count(since);
+        }
+    }
+    Ok(meter)
+}

@@ -1,0 +1,173 @@
+//! `headwater produce`: a record from the command line, or one for each line of the standard input.
+
+use std::io::{BufRead, BufReader, IsTerminal, Write, stdin};
+
+use clap::{Args, ValueEnum};
+use headwater::{Acks, OwnedRecord, PartitionId, Record, RecordMetadata, Timestamp, TopicName};
+use serde::Serialize;
+
+use crate::args::position::time;
+use crate::backend::Store;
+use crate::backend::target::{Missing, Target};
+use crate::exit::{Failure, note};
+use crate::output::Output;
+
+/// The most records that are sent together.
+const BATCH: usize = 1000;
+
+#[derive(Args)]
+pub(crate) struct Produce {
+    /// The topic
+    topic: String,
+    /// The record's value; without it each line of the standard input is one
+    value: Option<String>,
+    /// The key
+    #[arg(long, conflicts_with = "separator")]
+    key: Option<String>,
+    /// What stands between key and value in a line
+    #[arg(long, value_name = "TEXT", conflicts_with = "value")]
+    separator: Option<String>,
+    /// A header; may be given several times
+    #[arg(long = "header", value_name = "NAME=VALUE", value_parser = pair)]
+    headers: Vec<(String, String)>,
+    /// The record's time [default: now]
+    #[arg(long, value_parser = time, allow_hyphen_values = true)]
+    time: Option<Timestamp>,
+    /// The partition [default: by the key, as Kafka's clients do]
+    #[arg(long, value_name = "NUMBER")]
+    partition: Option<PartitionId>,
+    #[command(flatten)]
+    acks: Sync,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// When a record counts as sent.
+#[derive(Args)]
+pub(crate) struct Sync {
+    /// When a record counts as sent
+    #[arg(long, value_enum, default_value = "synced")]
+    acks: Safety,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Safety {
+    /// It is on the disk
+    Synced,
+    /// It survives the death of the process
+    Appended,
+    /// It is on the disks of most nodes; refused without a cluster
+    Replicated,
+}
+
+impl Sync {
+    pub(crate) fn acks(&self) -> Acks {
+        match self.acks {
+            Safety::Synced => Acks::Synced,
+            Safety::Appended => Acks::Appended,
+            Safety::Replicated => Acks::Replicated,
+        }
+    }
+}
+
+/// Reads `name=value`.
+pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.split_once('=').ok_or("a `=` is missing, as in name=value")?;
+    Ok((name.into(), value.into()))
+}
+
+pub(crate) fn produce(options: &Produce, output: &mut Output) -> Result<(), Failure> {
+    let topic = TopicName::new(&options.topic).map_err(headwater::Error::from)?;
+    let mut store = options.target.open(Missing::Refused)?;
+    let mut sender = Sender { options, topic: &topic, store: &mut *store, output, sent: 0 };
+    match &options.value {
+        Some(value) => sender.send(&[sender.record(value.as_bytes())?])?,
+        None => sender.send_lines()?,
+    }
+    let sent = sender.sent;
+    if options.value.is_none() && !output.is_json() {
+        writeln!(output, "{sent} records sent to {topic}")?;
+    }
+    store.close()
+}
+
+struct Sender<'a> {
+    options: &'a Produce,
+    topic: &'a TopicName,
+    store: &'a mut dyn Store,
+    output: &'a mut Output,
+    sent: u64,
+}
+
+/// Where a record has come to lie.
+#[derive(Serialize)]
+struct Sent<'a> {
+    topic: &'a str,
+    partition: PartitionId,
+    offset: u64,
+}
+
+impl Sender<'_> {
+    fn send_lines(&mut self) -> Result<(), Failure> {
+        if stdin().is_terminal() {
+            note("a record a line; Ctrl-D ends");
+        }
+        let mut input = BufReader::with_capacity(1 << 16, stdin());
+        let (mut line, mut batch, mut number) = (Vec::new(), Vec::new(), 0);
+        while input.read_until(b'\n', &mut line).map_err(|error| Failure::file("the standard input", &error))? > 0 {
+            number += 1;
+            match self.record(line.strip_suffix(b"\n").unwrap_or(&line)) {
+                Ok(record) => batch.push(record),
+                Err(failure) => {
+                    self.send(&batch)?;
+                    let before = format_args!("it is line {number}, and {} records before it were sent", self.sent);
+                    return Err(failure.and(before));
+                }
+            }
+            line.clear();
+            // What has come is sent; nobody waits for a batch to be full.
+            if batch.len() == BATCH || !input.buffer().contains(&b'\n') {
+                self.send(&batch)?;
+                batch.clear();
+            }
+        }
+        if batch.is_empty() { Ok(()) } else { self.send(&batch) }
+    }
+
+    fn record(&self, line: &[u8]) -> Result<OwnedRecord, Failure> {
+        let Produce { key, separator, headers, time, .. } = self.options;
+        let (key, value) = match separator.as_ref().filter(|separator| !separator.is_empty()) {
+            None => (key.as_ref().map(|key| key.clone().into_bytes()), line),
+            Some(separator) => {
+                let at = line.windows(separator.len()).position(|part| part == separator.as_bytes());
+                let shown = || format!("there is no {separator:?} in the line {:?}", String::from_utf8_lossy(line));
+                let at = at.ok_or_else(|| Failure::usage(shown()))?;
+                (Some(line[..at].to_vec()), &line[at + separator.len()..])
+            }
+        };
+        let header = |(name, value): &(String, String)| (name.clone(), Some(value.clone().into_bytes()));
+        Ok(OwnedRecord {
+            key,
+            value: Some(value.to_vec()),
+            headers: headers.iter().map(header).collect(),
+            timestamp: time.unwrap_or_else(|| std::time::SystemTime::now().into()),
+        })
+    }
+
+    fn send(&mut self, records: &[OwnedRecord]) -> Result<(), Failure> {
+        let mut borrowed: Vec<Record<'_>> = records.iter().map(OwnedRecord::as_record).collect();
+        if let Some(partition) = self.options.partition {
+            borrowed = borrowed.into_iter().map(|record| record.partition(partition)).collect();
+        }
+        let sent = self.store.send(self.topic, self.options.acks.acks(), &borrowed)?;
+        self.sent += sent.len() as u64;
+        // For people, a line for each line that they have piped in would be too much.
+        if self.output.is_json() || self.options.value.is_some() {
+            for RecordMetadata { partition, offset } in sent {
+                let place = Sent { topic: self.topic.as_str(), partition, offset };
+                self.output.say(&place, format_args!("{}-{partition} at offset {offset}", self.topic))?;
+            }
+        }
+        Ok(())
+    }
+}

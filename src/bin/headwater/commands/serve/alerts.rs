@@ -1,0 +1,109 @@
+//! What whoever runs `headwater serve` should know, at the moment when it happens.
+
+use std::io::Write;
+use std::thread;
+use std::time::{Duration, SystemTime};
+
+use clap::Args;
+use headwater::memory::{Consumer, Lagged};
+use headwater::{Alert, Broker, GroupLimit, PartitionId, TopicPartition};
+use serde::Serialize;
+
+use crate::args::position::show;
+use crate::args::units::span;
+use crate::exit::{Exit, Failure, harmless};
+use crate::output::Output;
+
+#[derive(Args)]
+#[command(next_help_heading = "Options for alerts")]
+pub(crate) struct Alerts {
+    /// Tells when a group has more records than that to do, and when it has caught up
+    #[arg(long, value_name = "RECORDS")]
+    alert_lag: Option<u64>,
+    /// Tells when the oldest record that a group has to do is older than that, such as 15m
+    #[arg(long, value_name = "TIME", value_parser = span)]
+    alert_age: Option<Duration>,
+}
+
+/// An alert, with what of it there is.
+#[derive(Serialize, Default)]
+struct Told {
+    alert: &'static str,
+    time: String,
+    message: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    topic: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partition: Option<PartitionId>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    group: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lag: Option<u64>,
+}
+
+impl Told {
+    fn new(alert: &'static str) -> Self {
+        Self { alert, time: show(SystemTime::now().into()), ..Self::default() }
+    }
+
+    fn of_partition(alert: &'static str, TopicPartition { topic, partition }: &TopicPartition) -> Self {
+        Self { topic: Some(topic.to_string()), partition: Some(*partition), ..Self::new(alert) }
+    }
+}
+
+impl From<Alert> for Told {
+    fn from(alert: Alert) -> Self {
+        let message = alert.to_string();
+        let told = match alert {
+            Alert::PartitionFenced { partition, .. } => Self::of_partition("partition_fenced", &partition),
+            Alert::SegmentRepaired { damage } => Self::of_partition("segment_repaired", &damage.partition),
+            Alert::RepairOverdue { damage, .. } => Self::of_partition("repair_overdue", &damage.partition),
+            Alert::LogTruncated { partition, .. } => Self::of_partition("log_truncated", &partition),
+            Alert::CorruptionFound { damage } => Self::of_partition("corruption_found", &damage.partition),
+            Alert::FileRebuilt { partition, .. } => Self::of_partition("file_rebuilt", &partition),
+            Alert::MemberEvicted { group, .. } => Self { group: Some(group), ..Self::new("member_evicted") },
+            Alert::GroupBehind { group, lag, .. } => {
+                Self { group: Some(group), lag: Some(lag), ..Self::new("group_behind") }
+            }
+            Alert::GroupCaughtUp { group } => Self { group: Some(group), ..Self::new("group_caught_up") },
+            Alert::RecordsSkipped { group, partition, .. } => {
+                Self { group: Some(group), ..Self::of_partition("records_skipped", &partition) }
+            }
+            Alert::OffsetsExpired { group, .. } => Self { group: Some(group), ..Self::new("offsets_expired") },
+            Alert::DiskBudgetShort { .. } => Self::new("disk_budget_short"),
+            _ => Self::new("other"),
+        };
+        Self { message, ..told }
+    }
+}
+
+impl From<Lagged> for Told {
+    fn from(lagged: Lagged) -> Self {
+        Self { message: format!("{} others, which came too fast", lagged.missed), ..Self::new("missed") }
+    }
+}
+
+impl Alerts {
+    /// Writes each alert as a line until the broker closes.
+    pub(crate) fn follow(&self, broker: &Broker, is_json: bool) -> Result<(), Failure> {
+        let alerts = broker.alerts()?;
+        let mut limit = GroupLimit::none();
+        (limit.lag, limit.unread_age) = (self.alert_lag, self.alert_age);
+        broker.alert_beyond(limit)?;
+        let tell = move || {
+            // Where nobody reads what is said, there is nobody to be told.
+            let _ = tell(alerts, &mut Output::new(is_json));
+        };
+        let started = thread::Builder::new().name("alerts".into()).spawn(tell);
+        started.map(drop).map_err(|error| Failure::new(Exit::Failed, "io", format!("alerts have no thread: {error}")))
+    }
+}
+
+fn tell(mut alerts: Consumer<Alert>, output: &mut Output) -> Result<(), Failure> {
+    for alert in alerts.iter() {
+        let told = alert.map_or_else(Told::from, Told::from);
+        output.say(&told, format_args!("alert {}", harmless(&told.message)))?;
+        output.flush()?;
+    }
+    Ok(())
+}

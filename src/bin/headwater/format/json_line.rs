@@ -1,0 +1,201 @@
+//! A record as a line of JSON, and back, without losing a byte.
+//!
+//! Keys and values are texts. A value that is a JSON object or array stands there as such. What is no text is in
+//! `key_base64` or `value_base64`.
+
+use std::borrow::Cow;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use headwater::{OwnedRecord, PartitionId, RecordView, Timestamp, TopicName};
+use serde::ser::{SerializeMap, Serializer};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
+
+use crate::args::position;
+
+/// A record on its way out.
+pub(crate) struct Line<'a> {
+    pub(crate) topic: &'a TopicName,
+    pub(crate) partition: PartitionId,
+    pub(crate) record: RecordView<'a>,
+}
+
+impl Serialize for Line<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let record = &self.record;
+        let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("topic", self.topic.as_str())?;
+        map.serialize_entry("partition", &self.partition)?;
+        map.serialize_entry("offset", &record.offset())?;
+        map.serialize_entry("time", &position::show(record.timestamp()))?;
+        entry(&mut map, "key", record.key())?;
+        match json(record.value()).filter(|_| !record.is_tombstone()) {
+            Some(json) => map.serialize_entry("value", json)?,
+            None => entry(&mut map, "value", (!record.is_tombstone()).then(|| record.value()))?,
+        }
+        let headers: Vec<Header<'_>> = record.headers().map(|header| Header(header.name, header.value)).collect();
+        if !headers.is_empty() {
+            map.serialize_entry("headers", &headers)?;
+        }
+        map.end()
+    }
+}
+
+struct Header<'a>(&'a str, Option<&'a [u8]>);
+
+impl Serialize for Header<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("name", self.0)?;
+        entry(&mut map, "value", self.1)?;
+        map.end()
+    }
+}
+
+fn entry<M: SerializeMap>(map: &mut M, name: &str, bytes: Option<&[u8]>) -> Result<(), M::Error> {
+    match bytes.map(|bytes| (bytes, str::from_utf8(bytes))) {
+        None => map.serialize_entry(name, &()),
+        Some((_, Ok(text))) => map.serialize_entry(name, text),
+        Some((bytes, Err(_))) => map.serialize_entry(&format!("{name}_base64"), &STANDARD.encode(bytes)),
+    }
+}
+
+/// The bytes as JSON, if they are an object or an array that stands in one line.
+pub(crate) fn json(bytes: &[u8]) -> Option<&RawValue> {
+    let may_be = matches!(bytes.first(), Some(b'{' | b'[')) && !bytes.contains(&b'\n');
+    let json: &RawValue = may_be.then(|| serde_json::from_slice(bytes).ok()).flatten()?;
+    // What stands behind it would be lost.
+    (json.get().len() == bytes.len()).then_some(json)
+}
+
+/// A record on its way in: what a [`Line`] was written from. Where it lay does not matter any more.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Written<'a> {
+    /// Null is something else than nothing: it is written for a record without a key.
+    #[serde(borrow, default, deserialize_with = "there")]
+    key: Option<Option<Cow<'a, str>>>,
+    #[serde(borrow, default)]
+    key_base64: Option<Cow<'a, str>>,
+    #[serde(borrow, default, deserialize_with = "there")]
+    value: Option<&'a RawValue>,
+    #[serde(borrow, default)]
+    value_base64: Option<Cow<'a, str>>,
+    #[serde(borrow)]
+    time: Cow<'a, str>,
+    #[serde(default)]
+    headers: Vec<WrittenHeader>,
+    #[serde(borrow, rename = "topic")]
+    _topic: Cow<'a, str>,
+    #[serde(rename = "partition")]
+    _partition: PartitionId,
+    #[serde(rename = "offset")]
+    _offset: u64,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct WrittenHeader {
+    name: String,
+    value: Option<String>,
+    value_base64: Option<String>,
+}
+
+fn there<'de, T: Deserialize<'de>, D: Deserializer<'de>>(field: D) -> Result<Option<T>, D::Error> {
+    T::deserialize(field).map(Some)
+}
+
+impl<'a> Written<'a> {
+    /// Reads a line; `None` if it has not exactly the fields of a [`Line`], and is somebody else's.
+    pub(crate) fn read(line: &'a str) -> Option<Self> {
+        let written: Self = serde_json::from_str(line).ok()?;
+        let has_key = written.key.is_some() != written.key_base64.is_some();
+        (has_key && written.value.is_some() != written.value_base64.is_some()).then_some(written)
+    }
+
+    pub(crate) fn into_record(self) -> Result<OwnedRecord, String> {
+        let value = match self.value.map(RawValue::get).filter(|text| *text != "null") {
+            Some(text) if text.starts_with('"') => Some(serde_json::from_str(text).map_err(|e| e.to_string())?),
+            text => text.map(str::to_owned),
+        };
+        let header = |header: WrittenHeader| Ok((header.name, bytes(header.value, header.value_base64.as_deref())?));
+        Ok(OwnedRecord {
+            key: bytes(self.key.flatten().map(Cow::into_owned), self.key_base64.as_deref())?,
+            value: bytes(value, self.value_base64.as_deref())?,
+            headers: self.headers.into_iter().map(header).collect::<Result<_, String>>()?,
+            timestamp: time(&self.time)?,
+        })
+    }
+}
+
+fn time(text: &str) -> Result<Timestamp, String> {
+    // A time that no calendar has is a number, and may be before 1970.
+    text.parse().map(Timestamp).or_else(|_| position::time(text))
+}
+
+fn bytes(text: Option<String>, base64: Option<&str>) -> Result<Option<Vec<u8>>, String> {
+    match base64 {
+        Some(base64) => STANDARD.decode(base64).map(Some).map_err(|error| format!("that is no base64: {error}")),
+        None => Ok(text.map(String::into_bytes)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    // A topic that was exported and imported again is another one.
+
+    use std::time::Duration;
+
+    use headwater::{Broker, Start};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn value() -> impl Strategy<Value = Option<Vec<u8>>> {
+        let json = prop::sample::select(vec!["{\"a\": [1, \"b\"]}", "[ ]", "{\n}", "{} ", "42", "\"a\"", "null", "{"]);
+        let text = prop_oneof![json.prop_map(str::to_owned), any::<String>()];
+        prop::option::of(prop_oneof![text.prop_map(String::into_bytes), prop::collection::vec(any::<u8>(), 0..20)])
+    }
+
+    fn record() -> impl Strategy<Value = OwnedRecord> {
+        let headers = prop::collection::vec(("[a-z]{0,3}", value()), 0..3);
+        (value(), value(), headers, any::<i64>()).prop_map(|(key, value, headers, time)| OwnedRecord {
+            key,
+            value,
+            headers,
+            timestamp: Timestamp(time),
+        })
+    }
+
+    #[test]
+    fn what_has_other_fields_than_a_record_is_somebody_else_s() {
+        let record = r#"{"topic":"t","partition":0,"offset":7,"time":"2013-01-01T10:00:00Z","key":null,"value":null}"#;
+        assert_eq!(Written::read(record).unwrap().into_record().unwrap().value, None);
+        for (from, to) in [
+            (r#""value":null"#, r#""value":null,"amount":5"#),
+            (r#","value":null"#, ""),
+            (r#","key":null"#, ""),
+            (r#""topic":"t","#, ""),
+            (r#""value":null"#, r#""value":null,"value_base64":"YQ==""#),
+        ] {
+            assert!(Written::read(&record.replace(from, to)).is_none(), "{to}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn a_record_comes_back_from_its_line_byte_by_byte(record in record()) {
+            let topic = Broker::in_memory().unwrap().topic("t").create().unwrap();
+            topic.producer().unwrap().send(record.as_record()).unwrap();
+            let mut reader = topic.consumer(Start::Earliest).build().unwrap();
+            let batch = reader.poll(Duration::ZERO).unwrap().unwrap();
+            let stored = batch.iter().next().unwrap();
+            let line = Line { topic: topic.name(), partition: 0, record: *stored };
+            let line = serde_json::to_string(&line).unwrap();
+            prop_assert!(!line.contains('\n'), "{line}");
+            let written = Written::read(&line).unwrap();
+            prop_assert_eq!(written.into_record().unwrap(), record, "{}", line);
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! The ACLs of a broker, kept so that those about one resource are found without a look at the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::ops::Bound;
+
+use crate::broker::auth::acl::{Acl, Permission};
+use crate::broker::auth::principal::Principal;
+use crate::broker::auth::resource::{NameMatch, Operation, Resource, ResourceKind, ResourcePattern};
+
+/// All ACLs, and what they come to.
+#[derive(Debug, Default)]
+pub(crate) struct Rules {
+    by_name: BTreeMap<(ResourceKind, NameMatch), BTreeMap<String, BTreeSet<Acl>>>,
+}
+
+impl Rules {
+    /// Adds one; nothing changes if it is there.
+    pub(crate) fn insert(&mut self, acl: Acl) {
+        let ResourcePattern { kind, matches, name } = &acl.resource;
+        let of_kind = self.by_name.entry((*kind, *matches)).or_default();
+        of_kind.entry(name.clone()).or_default().insert(acl);
+    }
+
+    /// Takes one out, if it is there.
+    pub(crate) fn remove(&mut self, acl: &Acl) {
+        let ResourcePattern { kind, matches, name } = &acl.resource;
+        let Some(of_kind) = self.by_name.get_mut(&(*kind, *matches)) else { return };
+        let Some(of_name) = of_kind.get_mut(name) else { return };
+        of_name.remove(acl);
+        if of_name.is_empty() {
+            of_kind.remove(name);
+        }
+    }
+
+    /// Whether there is this one.
+    pub(crate) fn contains(&self, acl: &Acl) -> bool {
+        let ResourcePattern { kind, matches, name } = &acl.resource;
+        let of_name = self.by_name.get(&(*kind, *matches)).and_then(|of_kind| of_kind.get(name));
+        of_name.is_some_and(|of_name| of_name.contains(acl))
+    }
+
+    /// How many there are.
+    pub(crate) fn len(&self) -> usize {
+        self.by_name.values().flat_map(BTreeMap::values).map(BTreeSet::len).sum()
+    }
+
+    /// All of them, by resource.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Acl> {
+        self.by_name.values().flat_map(BTreeMap::values).flatten()
+    }
+
+    /// Whether somebody may do that: some ACL allows it, and none denies it.
+    pub(crate) fn allow(
+        &self,
+        (principal, host): (&Principal, IpAddr),
+        operation: Operation,
+        resource: &Resource<'_>,
+    ) -> bool {
+        let mut is_allowed = false;
+        for acl in self.about(resource).filter(|acl| acl.is_about(principal, host) && acl.covers(operation)) {
+            match acl.permission {
+                Permission::Deny => return false,
+                Permission::Allow => is_allowed = true,
+            }
+        }
+        is_allowed
+    }
+
+    /// Whether there can be a resource of that kind with which somebody may do that: some ACL allows it, and none
+    /// denies it for everything that the first is about.
+    #[cfg(feature = "network")]
+    pub(crate) fn allow_any(
+        &self,
+        (principal, host): (&Principal, IpAddr),
+        operation: Operation,
+        kind: ResourceKind,
+    ) -> bool {
+        let is_meant = |acl: &&Acl| acl.resource.kind == kind && acl.is_about(principal, host) && acl.covers(operation);
+        let (denied, allowed): (Vec<&Acl>, Vec<&Acl>) =
+            self.iter().filter(is_meant).partition(|acl| acl.permission == Permission::Deny);
+        allowed.iter().any(|allowed| !denied.iter().any(|denied| denied.resource.includes(&allowed.resource)))
+    }
+
+    fn about<'a>(&'a self, resource: &'a Resource<'_>) -> impl Iterator<Item = &'a Acl> {
+        let named = |matches| self.by_name.get(&(resource.kind(), matches));
+        let literal = named(NameMatch::Literal).into_iter();
+        let literal =
+            literal.flat_map(|of_kind| [resource.name(), ResourcePattern::EVERY].map(|name| of_kind.get(name)));
+        let prefixed = named(NameMatch::Prefixed).into_iter().flat_map(|of_kind| beginnings(of_kind, resource.name()));
+        literal.flatten().chain(prefixed).flatten()
+    }
+}
+
+/// What lies under the beginnings of a name, the longest first.
+fn beginnings<'a, T>(table: &'a BTreeMap<String, T>, name: &'a str) -> impl Iterator<Item = &'a T> {
+    // What a beginning that was not found yet is a beginning of, too.
+    let mut left = Some(name);
+    std::iter::from_fn(move || {
+        loop {
+            let longest = left?;
+            let (found, under) = table.range::<str, _>((Bound::Unbounded, Bound::Included(longest))).next_back()?;
+            let shared: usize =
+                found.chars().zip(longest.chars()).take_while(|(a, b)| a == b).map(|(a, _)| a.len_utf8()).sum();
+            if shared == found.len() {
+                let mut shorter = found.chars();
+                left = shorter.next_back().map(|_| shorter.as_str());
+                return Some(under);
+            }
+            // Every beginning that is left lies before `found` in the order of names, so `found` begins with it, too.
+            left = Some(&longest[..shared]);
+        }
+    })
+}

@@ -1,0 +1,110 @@
+//! The rules against a plain evaluator, written from Kafka's documentation: every ACL is looked at, and no index.
+
+use std::net::IpAddr;
+
+use proptest::prelude::*;
+
+use crate::broker::auth::acl::{Acl, Permission};
+use crate::broker::auth::acl_index::Rules;
+use crate::broker::auth::principal::Principal;
+use crate::broker::auth::resource::{NameMatch, Operation, Resource, ResourceKind, ResourcePattern};
+
+/// Names that begin with each other, and some that nearly do. The last is no name but stands for all.
+const NAMES: [&str; 11] = ["a", "ab", "abc", "abcd", "abd", "b", "ä", "äb", "á", "aä", "*"];
+const PRINCIPALS: [&str; 3] = ["alice", "bob", "*"];
+const HOSTS: [[u8; 4]; 2] = [[127, 0, 0, 1], [10, 0, 0, 7]];
+const KINDS: [ResourceKind; 2] = [ResourceKind::Topic, ResourceKind::Group];
+const OPERATIONS: [Operation; 9] = [
+    Operation::All,
+    Operation::Read,
+    Operation::Write,
+    Operation::Create,
+    Operation::Delete,
+    Operation::Alter,
+    Operation::Describe,
+    Operation::DescribeConfigs,
+    Operation::AlterConfigs,
+];
+
+/// "Read, Write, Delete and Alter imply Describe; AlterConfigs implies DescribeConfigs": of what allows.
+const IMPLIED: [(Operation, Operation); 5] = [
+    (Operation::Read, Operation::Describe),
+    (Operation::Write, Operation::Describe),
+    (Operation::Delete, Operation::Describe),
+    (Operation::Alter, Operation::Describe),
+    (Operation::AlterConfigs, Operation::DescribeConfigs),
+];
+
+fn is_about(acl: &Acl, principal: &str, host: IpAddr, resource: &Resource<'_>) -> bool {
+    let names = match acl.resource.matches {
+        NameMatch::Prefixed => resource.name().starts_with(&acl.resource.name),
+        _ => acl.resource.name == "*" || acl.resource.name == resource.name(),
+    };
+    let principals = acl.principal.name() == "*" || acl.principal.name() == principal;
+    acl.resource.kind == resource.kind() && names && principals && acl.host.is_none_or(|only| only == host)
+}
+
+fn expected(acls: &[Acl], principal: &str, host: IpAddr, operation: Operation, resource: &Resource<'_>) -> bool {
+    let about: Vec<&Acl> = acls.iter().filter(|acl| is_about(acl, principal, host, resource)).collect();
+    let says =
+        |acl: &Acl, permission| acl.permission == permission && [operation, Operation::All].contains(&acl.operation);
+    let implies = |acl: &Acl| acl.permission == Permission::Allow && IMPLIED.contains(&(acl.operation, operation));
+    !about.iter().any(|acl| says(acl, Permission::Deny))
+        && about.iter().any(|acl| says(acl, Permission::Allow) || implies(acl))
+}
+
+fn acls() -> impl Strategy<Value = Vec<Acl>> {
+    let pattern = (proptest::sample::select(&KINDS), proptest::sample::select(&NAMES), any::<bool>());
+    let pattern = pattern.prop_map(|(kind, name, is_prefixed)| {
+        let matches = if is_prefixed { NameMatch::Prefixed } else { NameMatch::Literal };
+        ResourcePattern { kind, name: name.into(), matches }
+    });
+    let who = (proptest::sample::select(&PRINCIPALS), proptest::option::of(proptest::sample::select(&HOSTS)));
+    // A denial for three that allow: otherwise nothing would be allowed.
+    let what = (proptest::sample::select(&OPERATIONS), 0..4);
+    let acl = (pattern, who, what).prop_map(|(resource, (principal, host), (operation, dice))| Acl {
+        resource,
+        principal: Principal::user(principal),
+        host: host.map(IpAddr::from),
+        operation,
+        permission: if dice == 0 { Permission::Deny } else { Permission::Allow },
+    });
+    proptest::collection::vec(acl, 0..12)
+}
+
+proptest! {
+    #[test]
+    fn the_rules_decide_as_a_look_at_every_acl_would(acls in acls(), gone in proptest::collection::vec(any::<bool>(), 12)) {
+        let mut rules = Rules::default();
+        acls.iter().cloned().for_each(|acl| rules.insert(acl));
+        let mut left = acls;
+        for (acl, _) in left.clone().into_iter().zip(&gone).filter(|(_, is_gone)| **is_gone) {
+            rules.remove(&acl);
+            left.retain(|other| *other != acl);
+        }
+        for (name, kind) in NAMES.iter().flat_map(|name| KINDS.map(|kind| (*name, kind))) {
+            let resource = Resource::new(kind, name);
+            for (principal, host) in ["alice", "carol"].into_iter().flat_map(|who| HOSTS.map(|host| (who, host.into()))) {
+                for operation in &OPERATIONS[1..] {
+                    let decided = rules.allow((&Principal::user(principal), host), *operation, &resource);
+                    let expected = expected(&left, principal, host, *operation, &resource);
+                    prop_assert_eq!(decided, expected, "{} from {} {} {}: {:?}", principal, host, operation, resource, &left);
+                }
+            }
+        }
+    }
+
+    #[cfg(feature = "network")]
+    #[test]
+    fn whoever_may_do_it_with_one_may_do_it_with_any(acls in acls()) {
+        let mut rules = Rules::default();
+        acls.iter().cloned().for_each(|acl| rules.insert(acl));
+        let (alice, host) = (Principal::user("alice"), IpAddr::from(HOSTS[0]));
+        // Names beyond those that the ACLs name: what a prefix allows and no literal denies.
+        let names = NAMES.iter().flat_map(|name| [(*name).to_owned(), format!("{name}~")]);
+        for operation in &OPERATIONS[1..] {
+            let any = names.clone().any(|name| expected(&acls, "alice", host, *operation, &Resource::topic(name)));
+            prop_assert_eq!(rules.allow_any((&alice, host), *operation, ResourceKind::Topic), any, "{} {:?}", operation, &acls);
+        }
+    }
+}

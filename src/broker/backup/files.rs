@@ -1,0 +1,68 @@
+//! File operations of a backup, with errors that name the file.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::common::config::OnDamage;
+use crate::common::error::{Error, Result};
+use crate::platform::fs::{File, Fs};
+
+/// The file systems of the source and the target, and the rules for reading the one and writing the other.
+#[derive(Clone, Copy)]
+pub(super) struct Files<'a> {
+    pub(super) from: &'a dyn Fs,
+    pub(super) to: &'a dyn Fs,
+    pub(super) on_damage: OnDamage,
+    pub(super) min_free: u64,
+}
+
+impl Files<'_> {
+    /// Opens a file of the source, or returns `None` if it does not exist (any more).
+    pub(super) fn open_source(&self, path: &Path) -> Result<Option<Arc<dyn File>>> {
+        optional(self.from.open_read(path)).map_err(|e| Error::io("open", path, e))
+    }
+
+    /// Refuses to use the last `min_free` bytes of the target's file system, which may be the broker's too.
+    pub(super) fn check_space(&self, path: &Path, needed: u64) -> Result<()> {
+        let min_free = self.min_free;
+        if min_free == 0 {
+            return Ok(());
+        }
+        let free = self.to.free_space(path).map_err(|e| Error::io("ask for free space of", path, e))?;
+        if free >= min_free.saturating_add(needed) {
+            return Ok(());
+        }
+        Err(Error::StorageFull { path: path.into(), free, needed, min_free, budget: None })
+    }
+
+    /// Creates a file in the target and fsyncs it.
+    pub(super) fn write(&self, path: &Path, bytes: &[u8]) -> Result<()> {
+        let write = || {
+            let file = self.to.create(path)?;
+            file.write_at(bytes, 0)?;
+            file.sync_data()
+        };
+        write().map_err(|e| Error::io("write", path, e))
+    }
+
+    pub(super) fn create_dir(&self, path: &Path) -> Result<()> {
+        self.to.create_dir(path).map_err(|e| Error::io("create", path, e))
+    }
+
+    pub(super) fn sync_dir(&self, path: &Path) -> Result<()> {
+        self.to.sync_dir(path).map_err(|e| Error::io("sync", path, e))
+    }
+}
+
+/// Reads a small file, or returns `None` if it does not exist.
+pub(super) fn read_optional(fs: &dyn Fs, path: &Path) -> Result<Option<Vec<u8>>> {
+    optional(fs.read(path)).map_err(|e| Error::io("read", path, e))
+}
+
+fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}

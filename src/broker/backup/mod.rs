@@ -1,0 +1,309 @@
+//! Copies a data directory that may be in use, by reading its files. It takes no lock and needs no help from the broker.
+//!
+//! Each partition is copied incrementally (`partition`). After the bulk of the data is copied, a last round decides
+//! where each log ends. Its order makes the copy a state from which a broker can go on:
+//!
+//! 1. Log start offsets are fixed first, so that retention has removed nothing that a group in the copy still needs.
+//! 2. The internal topics come next and the records after them, so that no committed offset is beyond its log's end.
+//! 3. Transaction state may be neither older nor newer than the records: an unknown transaction would be read as
+//!    committed, and a committed one would lack records. So the internal topics and the partitions with recent
+//!    transactions are cut while `__transaction_state` does not grow. If it does, this short step is repeated.
+//! 4. `producers` comes last, so that it covers every producer id in the logs.
+
+mod files;
+mod segment;
+mod partition;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::broker::backup::files::{Files, read_optional};
+use crate::broker::backup::partition::PartitionCopy;
+use crate::broker::partition::producer_state::ids::{NEXT_ID_MARKER, PRODUCERS};
+use crate::broker::topic::data_dir::{self, BACKUP_UNFINISHED, LOCK, TOPICS};
+use crate::broker::topic::handle::is_members;
+use crate::broker::topic::metadata::{INITIALIZED, META, Meta};
+use crate::common::config::OnDamage;
+use crate::common::error::{Damage, Error, Result};
+use crate::common::types::TopicPartition;
+use crate::platform::fs::Fs;
+use crate::platform::time::Deadline;
+use crate::storage::control_file::Owner;
+
+const TRANSACTION_LOG: &str = "__transaction_state"; // F-23
+/// How long the last round is repeated before the backup gives up.
+const CUT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often the last round is repeated because retention or compaction overtook it. After that the copy accepts that
+/// records are gone which retention deleted during that round.
+const OVERTAKEN_MAX: u32 = 8;
+
+/// The result of [`Broker::backup`](crate::Broker::backup).
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct BackupReport {
+    /// The number of topics in the copy, without internal topics.
+    pub topics: usize,
+    /// The size of all segments in the copy.
+    pub bytes: u64,
+    /// Corrupt ranges that were left out under [`OnDamage::Skip`] or [`OnDamage::Quarantine`]. The copy reports the
+    /// same offsets as damaged.
+    pub skipped: Vec<Damage>,
+}
+
+/// The settings of one backup.
+pub(crate) struct Backup<'a> {
+    pub(crate) from: &'a Arc<dyn Fs>,
+    pub(crate) to: &'a Arc<dyn Fs>,
+    pub(crate) on_damage: OnDamage,
+    /// Bytes that must stay free on the target's file system.
+    pub(crate) min_free: u64,
+}
+
+/// Returns the error for a backup of a cluster node.
+pub(crate) fn unsupported_in_cluster() -> Error {
+    let what = "cannot back up a cluster through one broker: a node may lack shards, and applies each at its own pace; \
+                stop a node and copy its directory, or export the topics";
+    Error::Unsupported { what: what.into() }
+}
+
+impl Backup<'_> {
+    /// Copies the data directory `source` to `target`.
+    pub(crate) fn run(&self, source: &Path, target: &Path) -> Result<BackupReport> {
+        data_dir::check_used(&**self.from, source)?;
+        if is_members(&**self.from, source)? {
+            return Err(unsupported_in_cluster());
+        }
+        let meta = data_dir::check(self.from, source)?;
+        let target = &self.to.resolve(target).map_err(|e| Error::io("resolve", target, e))?;
+        let marker = target.join(BACKUP_UNFINISHED);
+        self.check_outside(source, target)?;
+        self.check_empty(target, "")?;
+        self.to.create_dir(target).map_err(|e| Error::io("create", target, e))?;
+        // Of two backups into one directory, only one can create the marker.
+        self.to.create(&marker).map_err(|e| Error::io("create", &marker, e))?;
+        self.check_empty(target, BACKUP_UNFINISHED).inspect_err(|_| _ = self.to.remove(&marker))?;
+
+        let files = Files { from: &**self.from, to: &**self.to, on_damage: self.on_damage, min_free: self.min_free };
+        let copy = DirectoryCopy { from: self.from, files, source, target, meta, partitions: Vec::new() };
+        let copied = data_dir::sync_names(files.to, target).and_then(|()| copy.run());
+        let report = copied.inspect_err(|_| _ = self.discard(target))?;
+        self.to.remove(&marker).map_err(|e| Error::io("remove", &marker, e))?;
+        files.sync_dir(target)?;
+        Ok(report)
+    }
+
+    fn check_outside(&self, source: &Path, target: &Path) -> Result<()> {
+        let source = self.from.resolve(source).map_err(|e| Error::io("resolve", source, e))?;
+        if !target.starts_with(&source) {
+            return Ok(());
+        }
+        Err(Error::InvalidConfig {
+            setting: "backup directory",
+            value: target.display().to_string(),
+            limit: format!("it must be outside the data directory {}", source.display()),
+        })
+    }
+
+    fn check_empty(&self, target: &Path, except: &str) -> Result<()> {
+        let names = match self.to.list(target) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            listed => listed.map_err(|e| Error::io("back up into", target, e))?,
+        };
+        let Some(name) = names.iter().find(|name| *name != except && !data_dir::is_system_name(name)) else {
+            return Ok(());
+        };
+        let reason = format!("it is not empty (it holds {name:?}); choose a new or empty directory");
+        Err(Error::io("back up into", target, io::Error::new(io::ErrorKind::DirectoryNotEmpty, reason)))
+    }
+
+    /// Removes a failed copy. The marker goes last, and stays if anything else does.
+    fn discard(&self, target: &Path) -> io::Result<()> {
+        for name in self.to.list(target)? {
+            match &*name {
+                TOPICS => self.to.remove_dir(&target.join(name))?,
+                LOCK | META | INITIALIZED | PRODUCERS => self.to.remove(&target.join(name))?,
+                _ if name.starts_with(NEXT_ID_MARKER) => self.to.remove(&target.join(name))?,
+                _ => {}
+            }
+        }
+        self.to.sync_dir(target)?;
+        self.to.remove(&target.join(BACKUP_UNFINISHED))
+    }
+}
+
+/// A copy in progress.
+struct DirectoryCopy<'a> {
+    from: &'a Arc<dyn Fs>,
+    files: Files<'a>,
+    source: &'a Path,
+    target: &'a Path,
+    /// The source's topic list when it was last read.
+    meta: Meta,
+    /// In the order of their names.
+    partitions: Vec<PartitionCopy<'a>>,
+}
+
+fn is_transaction_log(copy: &PartitionCopy<'_>) -> bool {
+    copy.name().topic.as_str() == TRANSACTION_LOG
+}
+
+fn is_state(copy: &PartitionCopy<'_>) -> bool {
+    copy.name().topic.is_internal() && !is_transaction_log(copy)
+}
+
+fn is_transactional(copy: &PartitionCopy<'_>) -> bool {
+    !copy.name().topic.is_internal() && copy.has_recent_transactions()
+}
+
+fn is_plain(copy: &PartitionCopy<'_>) -> bool {
+    !copy.name().topic.is_internal() && !copy.has_recent_transactions()
+}
+
+impl<'a> DirectoryCopy<'a> {
+    fn run(mut self) -> Result<BackupReport> {
+        self.files.create_dir(&self.target.join(TOPICS))?;
+        self.add_new_partitions()?;
+        let (mut deadline, mut overtaken) = (None, 0);
+        loop {
+            self.for_each(|_| true, PartitionCopy::catch_up)?;
+            let deadline = *deadline.get_or_insert_with(|| Deadline::after(CUT_TIMEOUT));
+            let resyncs_before = self.resyncs();
+            self.cut_state(deadline)?;
+            let mut has_new_transactions = false;
+            let is_cut_last =
+                |copy: &PartitionCopy<'_>| is_plain(copy) && !seeded_bug!("backup_records_before_offsets");
+            self.for_each(is_cut_last, |copy| {
+                copy.follow()?;
+                has_new_transactions |= copy.has_recent_transactions();
+                Ok(())
+            })?;
+            let is_overtaken = self.resyncs() > resyncs_before;
+            overtaken += u32::from(is_overtaken);
+            if !has_new_transactions && (!is_overtaken || overtaken > OVERTAKEN_MAX || deadline.left().is_none()) {
+                return self.finish();
+            }
+        }
+    }
+
+    /// Counts how often retention or compaction has overtaken the copy of a user's partition.
+    fn resyncs(&self) -> u64 {
+        self.partitions.iter().filter(|copy| !copy.name().topic.is_internal()).map(PartitionCopy::overtaken).sum()
+    }
+
+    /// Cuts the internal topics and the transactional partitions at one state of the transaction log.
+    fn cut_state(&mut self, deadline: Deadline) -> Result<()> {
+        loop {
+            let before = self.follow_transaction_log(PartitionCopy::catch_up)?;
+            self.for_each(is_state, PartitionCopy::catch_up)?;
+            self.for_each(is_transactional, PartitionCopy::follow)?;
+            if self.follow_transaction_log(PartitionCopy::follow)? == before {
+                // The transaction log forgets an aborted transaction once retention or compaction has removed it. A copy
+                // that still had its records would show them as committed.
+                let mut is_outdated = false;
+                self.for_each(PartitionCopy::has_transactions, |copy| {
+                    is_outdated |= copy.drop_removed()?;
+                    Ok(())
+                })?;
+                // The state may refer to topics that were created meanwhile.
+                self.reload_meta()?;
+                if !self.add_new_partitions()? && !is_outdated {
+                    return Ok(());
+                }
+            }
+            if deadline.left().is_none() {
+                let way_out = "transactions or new topics came without a pause; try again under less load";
+                return Err(Error::Timeout { what: "the last step of the backup", after: CUT_TIMEOUT, way_out });
+            }
+        }
+    }
+
+    /// Applies `step` to the transaction log and returns where its copy ends.
+    fn follow_transaction_log(&mut self, step: fn(&mut PartitionCopy<'a>) -> Result<()>) -> Result<Option<u64>> {
+        self.for_each(is_transaction_log, step)?;
+        Ok(self.partitions.iter().find(|copy| is_transaction_log(copy)).map(PartitionCopy::end))
+    }
+
+    /// Applies `step` to the selected partitions. Errors of a topic that has been deleted do not count.
+    fn for_each(
+        &mut self,
+        is_selected: impl Fn(&PartitionCopy<'a>) -> bool,
+        mut step: impl FnMut(&mut PartitionCopy<'a>) -> Result<()>,
+    ) -> Result<()> {
+        let mut deleted = BTreeSet::new();
+        for copy in self.partitions.iter_mut().filter(|copy| is_selected(copy)) {
+            let topic = copy.owner().topic;
+            if !deleted.contains(&topic)
+                && let Err(error) = step(copy)
+            {
+                if Meta::open(Arc::clone(self.from), self.source.into())?.partition_counts().contains_key(&topic) {
+                    return Err(error);
+                }
+                deleted.insert(topic);
+            }
+        }
+        if deleted.is_empty() { Ok(()) } else { self.discard(|owner| deleted.contains(&owner.topic)) }
+    }
+
+    fn discard(&mut self, is_deleted: impl Fn(Owner) -> bool) -> Result<()> {
+        let deleted: Vec<_> = self.partitions.extract_if(.., |copy| is_deleted(copy.owner())).collect();
+        deleted.into_iter().try_for_each(PartitionCopy::discard)
+    }
+
+    /// Reads the topic list again, and discards the copies of deleted topics.
+    fn reload_meta(&mut self) -> Result<()> {
+        self.meta = Meta::open(Arc::clone(self.from), self.source.into())?;
+        let listed = self.meta.partition_counts();
+        self.discard(|owner| !listed.contains_key(&owner.topic))
+    }
+
+    /// Copies the listed partitions that have no copy yet, and returns whether there were any.
+    fn add_new_partitions(&mut self) -> Result<bool> {
+        let key = |owner: Owner| (owner.topic, owner.partition);
+        let known: BTreeSet<_> = self.partitions.iter().map(|copy| key(copy.owner())).collect();
+        for (topic, entry) in self.meta.topics() {
+            for partition in (0..entry.config.partitions).filter(|partition| !known.contains(&(entry.id, *partition))) {
+                let (name, owner) =
+                    (TopicPartition { topic: topic.clone(), partition }, Owner { topic: entry.id, partition });
+                self.partitions.push(PartitionCopy::new(self.files, name, owner, self.source, self.target)?);
+            }
+        }
+        if self.partitions.len() == known.len() {
+            return Ok(false);
+        }
+        self.partitions.sort_by(|one, other| one.name().cmp(other.name()));
+        self.for_each(|copy| !known.contains(&key(copy.owner())), PartitionCopy::begin)?;
+        Ok(true)
+    }
+
+    /// Writes the control files and the top-level files, and makes everything durable.
+    fn finish(mut self) -> Result<BackupReport> {
+        let Self { files, source, target, .. } = self;
+        // The marker is read before `producers`, because it must not be ahead of it.
+        let names = data_dir::list(files.from, source)?.unwrap_or_default();
+        if let Some(producers) = read_optional(files.from, &source.join(PRODUCERS))? {
+            files.write(&target.join(PRODUCERS), &producers)?;
+            if let Some(marker) = names.iter().find(|name| name.starts_with(NEXT_ID_MARKER)) {
+                files.write(&target.join(marker), &[])?;
+            }
+        }
+        // A topic that was deleted after the cut may have lost files and its producers' names.
+        let listed = Meta::open(Arc::clone(self.from), source.into())?.partition_counts();
+        self.discard(|owner| !listed.contains_key(&owner.topic))?;
+
+        let mut report = BackupReport::default();
+        let mut topics = BTreeSet::new();
+        for copy in self.partitions {
+            report.topics += usize::from(topics.insert(copy.owner().topic) && !copy.name().topic.is_internal());
+            copy.finish(&mut report.bytes, &mut report.skipped)?;
+        }
+        files.sync_dir(&target.join(TOPICS))?;
+        files.write(&target.join(META), self.meta.print_only(|topic| topics.contains(&topic)).as_bytes())?;
+        files.write(&target.join(INITIALIZED), &[])?;
+        files.write(&target.join(LOCK), &[])?;
+        files.sync_dir(target)?;
+        Ok(report)
+    }
+}

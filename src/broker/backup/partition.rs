@@ -1,0 +1,462 @@
+//! Copies one partition incrementally while a broker appends to it, compacts it and deletes its old segments.
+//!
+//! Between calls the copy is a valid log. `follow` extends it by what was appended, as if retention and compaction had
+//! paused. If they have overtaken it, `resync` replaces it by the segments that exist together at one moment, and keeps
+//! those files that are unchanged. Segments from different moments are never mixed: compaction may have removed a
+//! record for one that the copy lacks, or a tombstone for a record that the copy still has.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::broker::backup::files::{Files, read_optional};
+use crate::broker::backup::segment::{Seen, SegmentCopy};
+use crate::broker::partition::producer_state::snapshot;
+use crate::broker::topic::data_dir::{self, TOPICS};
+use crate::common::config::OnDamage;
+use crate::common::error::{Damage, Error, Result};
+use crate::common::types::{Offset, TopicPartition};
+use crate::platform::fs::File;
+use crate::platform::time::Deadline;
+use crate::storage::control_file::{Checkpoint, Control, Left, Owner, RecoveryPoint};
+use crate::storage::file_name::{CONTROL, FileName, partition_dir};
+use crate::storage::recovery::OFFSETS_MAX;
+use crate::storage::scanner::Window;
+use crate::storage::segment::{FIRST_FRAME, Header, NoHeader, VERSION_SUPPORTED};
+
+/// The optional file by which retention ages records without a usable timestamp. It may be ahead of the log.
+const APPEND_TIMES: &str = "append-times";
+/// Segments that are held open during a resync, so that they can be read after the broker has deleted them.
+const PINNED_MAX: usize = 128;
+/// How long a resync is repeated while segments are replaced faster than they can be listed or copied.
+const RESYNC_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The copy of one partition.
+pub(super) struct PartitionCopy<'a> {
+    files: Files<'a>,
+    name: TopicPartition,
+    owner: Owner,
+    source: PathBuf,
+    target: PathBuf,
+    start: Offset,
+    end: Offset,
+    segments: BTreeMap<Offset, SegmentCopy>,
+    /// Producer snapshots by offset (F-20).
+    snapshots: BTreeMap<Offset, Vec<u8>>,
+    /// Offsets whose segments are missing or unreadable.
+    gaps: Vec<Damage>,
+    seen: Seen,
+    /// The first copy had batches of transactions.
+    had_transactions: bool,
+    overtaken: u64,
+}
+
+/// A segment of the source.
+#[derive(PartialEq, Eq)]
+struct Listed {
+    base: Offset,
+    path: PathBuf,
+    header: Result<Header, &'static str>,
+}
+
+impl<'a> PartitionCopy<'a> {
+    /// Creates the partition's directory in the data directory `target`.
+    pub(super) fn new(
+        files: Files<'a>,
+        name: TopicPartition,
+        owner: Owner,
+        source: &Path,
+        target: &Path,
+    ) -> Result<Self> {
+        let [source, target] =
+            [source, target].map(|dir| partition_dir(&dir.join(TOPICS), owner.topic, owner.partition));
+        files.create_dir(&target)?;
+        let (segments, snapshots, gaps, seen) = Default::default();
+        Ok(Self {
+            files,
+            name,
+            owner,
+            source,
+            target,
+            start: 0,
+            end: 0,
+            segments,
+            snapshots,
+            gaps,
+            seen,
+            had_transactions: false,
+            overtaken: 0,
+        })
+    }
+
+    pub(super) fn name(&self) -> &TopicPartition {
+        &self.name
+    }
+
+    pub(super) fn owner(&self) -> Owner {
+        self.owner
+    }
+
+    /// Returns the offset behind the last record of the copy.
+    pub(super) fn end(&self) -> Offset {
+        self.end
+    }
+
+    /// Returns whether any batch of a transaction was copied.
+    pub(super) fn has_transactions(&self) -> bool {
+        self.had_transactions || self.seen.transactions
+    }
+
+    /// Returns whether a batch of a transaction was copied after [`begin`](Self::begin).
+    pub(super) fn has_recent_transactions(&self) -> bool {
+        self.seen.transactions
+    }
+
+    /// Returns how often [`follow`](Self::follow) had to resync.
+    pub(super) fn overtaken(&self) -> u64 {
+        self.overtaken
+    }
+
+    /// Makes the first copy.
+    pub(super) fn begin(&mut self) -> Result<()> {
+        self.resync()?;
+        self.had_transactions = std::mem::take(&mut self.seen.transactions);
+        Ok(())
+    }
+
+    /// Brings both ends of the copy up to date.
+    pub(super) fn catch_up(&mut self) -> Result<()> {
+        if self.has_start_moved()? { self.resync() } else { self.follow() }
+    }
+
+    /// Resyncs if retention or compaction has removed anything from the source, and returns whether it did.
+    pub(super) fn drop_removed(&mut self) -> Result<bool> {
+        let is_current = |segment: &Listed| match segment.header {
+            Ok(header) if header.compacted.is_some_and(|compacted| compacted.end_offset > self.start) => {
+                self.segments.get(&segment.base).is_some_and(|copy| copy.header == header)
+            }
+            _ => true,
+        };
+        if self.survey()?.is_some_and(|listed| listed.iter().all(is_current)) && !self.has_start_moved()? {
+            return Ok(false);
+        }
+        self.resync().map(|()| true)
+    }
+
+    fn has_start_moved(&self) -> Result<bool> {
+        Ok(self.control()?.is_some_and(|control| control.log_start > self.start))
+    }
+
+    /// Extends the copy at least to where the source ends now.
+    pub(super) fn follow(&mut self) -> Result<()> {
+        let durable = self.control()?.map_or(0, |control| control.recovery_point.offset);
+        if self.copy_appended()? && self.end >= durable {
+            return Ok(());
+        }
+        self.overtaken += 1;
+        self.resync()
+    }
+
+    /// Copies what was appended. Returns false if the segment that comes next has been compacted or deleted.
+    fn copy_appended(&mut self) -> Result<bool> {
+        if !self.extend_last()? {
+            return Ok(false);
+        }
+        let last = self.segments.values().next_back();
+        if last.is_some_and(|last| !last.is_sealed) {
+            return Ok(true);
+        }
+        // One listing bounds the work, however fast the producers are.
+        let (end, last) = (self.end, last.map(|last| last.header.base_offset));
+        for (base, path) in self.list()?.into_iter().filter(|(base, _)| *base >= end && Some(*base) > last) {
+            let is_next = base == self.end && self.segments.values().next_back().is_none_or(|last| last.is_sealed);
+            match self.open(base, &path)? {
+                Some((_, Ok(header))) if is_next && header.compacted.is_none() => self.add_segment(header)?,
+                _ => return Ok(false),
+            }
+            if !self.extend_last()? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Extends the copy of the last segment. Returns false if its source has been replaced or deleted.
+    fn extend_last(&mut self) -> Result<bool> {
+        let Some(header) = self.segments.values().next_back().filter(|last| !last.is_sealed).map(|last| last.header)
+        else {
+            return Ok(true);
+        };
+        let path = FileName::Segment(header.base_offset).path(&self.source);
+        let Some(file) = self.open_unchanged(&header, &path)? else { return Ok(false) };
+        let last = self.segments.get_mut(&header.base_offset).expect("it was just found");
+        last.extend(self.files, (&*file, &path), &mut self.seen)?;
+        self.end = last.end;
+        Ok(true)
+    }
+
+    /// Makes the copy equal to the source at some moment during the call.
+    fn resync(&mut self) -> Result<()> {
+        let mut deadline = None;
+        while !self.try_resync()? {
+            if deadline.get_or_insert_with(|| Deadline::after(RESYNC_TIMEOUT)).left().is_none() {
+                let way_out = "its segments were replaced faster than they were copied; try again under less load";
+                return Err(Error::Timeout { what: "the backup of a partition", after: RESYNC_TIMEOUT, way_out });
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns false if the source changed in a way that needs another attempt.
+    fn try_resync(&mut self) -> Result<bool> {
+        // If the second survey only adds new plain segments, then the segments, the log start and the snapshots all
+        // existed together between the two.
+        let Some(first) = self.survey()? else { return Ok(false) };
+        let control = self.control()?;
+        let Some(snapshots) = self.read_snapshots()? else { return Ok(false) };
+        let Some(mut listed) = self.survey()? else { return Ok(false) };
+        let is_compacted = |segment: &Listed| segment.header.is_ok_and(|header| header.compacted.is_some());
+        if !listed.starts_with(&first) || listed[first.len()..].iter().any(is_compacted) {
+            return Ok(false);
+        }
+        let start = control.map(|control| control.log_start).or(listed.first().map(|first| first.base));
+        let deleted = listed.partition_point(|segment| Some(segment.base) <= start).saturating_sub(1);
+        listed.drain(..deleted);
+
+        let is_listed = |copy: &SegmentCopy| {
+            let at = listed.binary_search_by_key(&copy.header.base_offset, |segment| segment.base);
+            at.is_ok_and(|at| listed[at].header == Ok(copy.header))
+        };
+        let mut pinned = BTreeMap::new();
+        let is_copied = |header: &Header| {
+            self.segments.get(&header.base_offset).is_some_and(|copy| copy.is_sealed && copy.header == *header)
+        };
+        let needed = listed.iter().filter_map(|segment| Some((segment.header.ok()?, &segment.path)));
+        for (header, path) in needed.filter(|(header, _)| !is_copied(header)).take(PINNED_MAX) {
+            let Some(file) = self.open_unchanged(&header, path)? else { return Ok(false) };
+            pinned.insert(header.base_offset, file);
+        }
+        for (_, outdated) in self.segments.extract_if(.., |_, copy| !is_listed(copy)) {
+            outdated.discard(self.files)?;
+        }
+        (self.start, self.end, self.snapshots) = (start.unwrap_or(0), start.unwrap_or(0), snapshots);
+        self.gaps.clear();
+        if start.is_none() {
+            self.skip_to(OFFSETS_MAX, &self.source.clone(), "the partition's files are missing")?;
+        }
+        self.copy_listed(&listed, pinned, control)
+    }
+
+    fn copy_listed(
+        &mut self,
+        listed: &[Listed],
+        mut pinned: BTreeMap<Offset, Arc<dyn File>>,
+        control: Option<Control>,
+    ) -> Result<bool> {
+        let durable = control.map_or(0, |control| control.recovery_point.offset);
+        for (at, Listed { base, path, header }) in listed.iter().enumerate() {
+            let next = listed.get(at + 1).map(|next| next.base);
+            if *base > self.end {
+                // A listing can miss a file that is created while it runs.
+                let missing = FileName::Segment(self.end).path(&self.source);
+                if !self.segments.contains_key(&self.end) && self.files.open_source(&missing)?.is_some() {
+                    return Ok(false);
+                }
+                if self.end >= durable && control.is_some() {
+                    break; // A power cut took segments that were not synced.
+                }
+                self.skip_to(*base, &missing, "the file is missing")?;
+            }
+            let header = match header {
+                Ok(header) => *header,
+                Err(_) if control.is_some() && *base >= durable => break,
+                Err(reason) => {
+                    self.skip_to(
+                        next.unwrap_or(if control.is_some() { durable } else { base + OFFSETS_MAX }),
+                        path,
+                        reason,
+                    )?;
+                    continue;
+                }
+            };
+            if !self.segments.contains_key(base) {
+                self.add_segment(header)?;
+            }
+            if !self.segments[base].is_sealed {
+                let file =
+                    pinned.remove(base).map_or_else(|| self.open_unchanged(&header, path), |file| Ok(Some(file)))?;
+                let Some(file) = file else { return Ok(false) };
+                self.copy_segment((&*file, path), *base, next, control)?;
+            }
+            self.end = self.end.max(self.segments[base].end);
+            if !self.segments[base].is_sealed {
+                break;
+            }
+        }
+        let last = listed.last().map_or_else(|| self.source.clone(), |last| last.path.clone());
+        self.skip_to(durable, &last, "the log ends before what was known to be on the disk")?;
+        Ok(true)
+    }
+
+    /// Copies a segment to its end or to the end of the log, and tells corruption from a write that is incomplete.
+    fn copy_segment(
+        &mut self,
+        (file, path): (&dyn File, &Path),
+        base: Offset,
+        next: Option<Offset>,
+        control: Option<Control>,
+    ) -> Result<()> {
+        let failed = |e| Error::io("read", path, e);
+        let copy = self.segments.get_mut(&base).expect("the caller has added it");
+        let point = control.map(|control| control.recovery_point);
+        let header = copy.header;
+        while let Some(reason) = copy.extend(self.files, (file, path), &mut self.seen)? {
+            let (position, mut window) = (copy.position, Window::new(file, &header));
+            let is_synced = header.compacted.is_some()
+                || point.map_or(next.is_some(), |point| (base, position) < (point.segment, point.position));
+            if !is_synced && window.is_unwritten(position).map_err(failed)? {
+                return Ok(());
+            }
+            let behind = window.next_whole(position, copy.end).map_err(failed)?;
+            // The broker may have written this frame, and those behind it, just now. Then it was the end of the log.
+            if copy.extend(self.files, (file, path), &mut self.seen)?.is_none() || copy.position > position {
+                if next.is_none() {
+                    return Ok(());
+                }
+                continue;
+            }
+            let synced_end = point.filter(|point| is_synced && point.segment == base && header.compacted.is_none());
+            let (resume, to) = match (behind, header.compacted.map(|compacted| compacted.end_offset).or(next)) {
+                (Some((resume, to)), _) => (Some(resume), to),
+                (None, Some(end)) => (None, end),
+                (None, None) => match synced_end {
+                    Some(point) => (Some(point.position), point.offset),
+                    None => return Ok(()),
+                },
+            };
+            let from = copy.end.max(self.start);
+            if to > from {
+                let damage = Damage { partition: self.name.clone(), path: path.into(), position, from, to, reason };
+                copy.skipped.push(skip(self.files, damage)?);
+            }
+            copy.end = to;
+            let Some(resume) = resume else {
+                copy.is_sealed = true;
+                return Ok(());
+            };
+            copy.position = resume;
+        }
+        Ok(())
+    }
+
+    /// Reports the offsets from the end of the copy up to `to` as lost, if there are any.
+    fn skip_to(&mut self, to: Offset, path: &Path, reason: &'static str) -> Result<()> {
+        if to > self.end {
+            let damage =
+                Damage { partition: self.name.clone(), path: path.into(), position: 0, from: self.end, to, reason };
+            self.gaps.push(skip(self.files, damage)?);
+            self.end = to;
+        }
+        Ok(())
+    }
+
+    fn add_segment(&mut self, header: Header) -> Result<()> {
+        let copy = SegmentCopy::create(self.files, FileName::Segment(header.base_offset).path(&self.target), header)?;
+        self.segments.insert(header.base_offset, copy);
+        Ok(())
+    }
+
+    fn control(&self) -> Result<Option<Control>> {
+        Control::read(self.files.from, &self.source, self.owner)
+    }
+
+    fn list(&self) -> Result<BTreeMap<Offset, PathBuf>> {
+        data_dir::segments(self.files.from, &self.source, self.owner)
+    }
+
+    /// Lists the source's segments with their headers, or returns `None` if one disappears meanwhile.
+    fn survey(&self) -> Result<Option<Vec<Listed>>> {
+        let read = |(base, path): (Offset, PathBuf)| {
+            Ok(self.open(base, &path)?.map(|(_, header)| Listed { base, path, header }))
+        };
+        self.list()?.into_iter().map(read).collect()
+    }
+
+    /// Reads the source's producer snapshots, or returns `None` if one disappears meanwhile.
+    fn read_snapshots(&self) -> Result<Option<BTreeMap<Offset, Vec<u8>>>> {
+        let names = data_dir::list(self.files.from, &self.source)?.unwrap_or_default();
+        let read = |name: &String| match FileName::parse(name)? {
+            FileName::Producers(offset) => {
+                Some(read_optional(self.files.from, &self.source.join(name)).map(|bytes| Some((offset, bytes?))))
+            }
+            _ => None,
+        };
+        names.iter().filter_map(read).collect()
+    }
+
+    /// Opens a segment of the source and reads its header, or returns `None` if it does not exist.
+    fn open(&self, base: Offset, path: &Path) -> Result<Option<Opened>> {
+        let Some(file) = self.files.open_source(path)? else { return Ok(None) };
+        match Header::read(&*file, base, self.owner).map_err(|e| Error::io("read", path, e))? {
+            Ok(header) => Ok(Some((file, Ok(header)))),
+            Err(NoHeader::Damaged(reason)) => Ok(Some((file, Err(reason)))),
+            Err(NoHeader::Version(found)) => {
+                Err(Error::UnsupportedVersion { path: path.into(), found, supported: VERSION_SUPPORTED })
+            }
+        }
+    }
+
+    /// Opens a segment of the source if it still has this header.
+    fn open_unchanged(&self, header: &Header, path: &Path) -> Result<Option<Arc<dyn File>>> {
+        Ok(self.open(header.base_offset, path)?.filter(|(_, now)| *now == Ok(*header)).map(|(file, _)| file))
+    }
+
+    /// Completes the copy as a cleanly closed log and fsyncs it. Adds its size and its damage to the totals.
+    pub(super) fn finish(mut self, bytes: &mut u64, skipped: &mut Vec<Damage>) -> Result<()> {
+        let files = self.files;
+        let mut recovery_point = RecoveryPoint { offset: self.end, segment: self.end, position: FIRST_FRAME };
+        let last = self.segments.keys().next_back().copied();
+        for (base, copy) in &mut self.segments {
+            let is_last = Some(*base) == last && copy.end == self.end;
+            *bytes += copy.finish(files, is_last)?;
+            skipped.append(&mut copy.skipped);
+            if is_last && copy.header.compacted.is_none() {
+                recovery_point = RecoveryPoint { offset: self.end, segment: *base, position: copy.position };
+            } else if let Some(index) = read_optional(files.from, &FileName::Index(*base).path(&self.source))? {
+                // An index that is incomplete, or belongs to a newer file, is ignored (F-14).
+                files.write(&FileName::Index(*base).path(&self.target), &index)?;
+            }
+        }
+        skipped.append(&mut self.gaps);
+        if self.seen.producer_ids && self.snapshots.is_empty() {
+            // The first producer came during the backup. Without any snapshot a broker would not look for it (F-20).
+            self.snapshots.insert(self.start, snapshot::empty(self.start, self.owner));
+        }
+        for (offset, snapshot) in &self.snapshots {
+            files.write(&FileName::Producers(*offset).path(&self.target), snapshot)?;
+        }
+        if let Some(times) = read_optional(files.from, &self.source.join(APPEND_TIMES))? {
+            files.write(&self.target.join(APPEND_TIMES), &times)?;
+        }
+        let path = self.target.join(CONTROL);
+        let (mut checkpoint, _) = Checkpoint::open(files.to, &self.target, self.owner)?;
+        let boot_id = files.to.boot_id().map_err(|e| Error::io("read the boot id for", &path, e))?;
+        let control = Control { log_start: self.start, recovery_point, boot_id, left: Left::Clean };
+        checkpoint.write(&control).and_then(|()| checkpoint.sync()).map_err(|e| Error::io("write", &path, e))?;
+        files.sync_dir(&self.target)
+    }
+
+    /// Removes the copy.
+    pub(super) fn discard(self) -> Result<()> {
+        self.files.to.remove_dir(&self.target).map_err(|e| Error::io("remove", &self.target, e))
+    }
+}
+
+/// An open segment with its header, or with what is wrong with that.
+type Opened = (Arc<dyn File>, Result<Header, &'static str>);
+
+/// Returns the damage if the policy allows going on without those records.
+fn skip(files: Files<'_>, damage: Damage) -> Result<Damage> {
+    if files.on_damage == OnDamage::Refuse { Err(Error::Damaged(Arc::new(damage))) } else { Ok(damage) }
+}

@@ -1,0 +1,134 @@
+//! Copies the valid frames of one segment, incrementally.
+//!
+//! Frames keep their positions and the header keeps its generation, because checksums depend on both (F-10). Only the
+//! size in the header changes: the copy is cut down to its content.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::broker::backup::files::Files;
+use crate::common::error::{Damage, Error, Result};
+use crate::common::types::Offset;
+use crate::platform::fs::{File, is_zeros};
+use crate::storage::frame::{Frame, HEAD_LEN};
+use crate::storage::scanner::Window;
+use crate::storage::segment::{FIRST_FRAME, Header};
+
+/// How far the first read goes. Usually little has been appended since the last look.
+const FIRST_READ: u64 = 32 << 10;
+/// Bytes that are copied in one write.
+const CHUNK: u64 = 1 << 20;
+
+/// The copy of one segment file.
+#[derive(Debug)]
+pub(super) struct SegmentCopy {
+    /// The source's header.
+    pub(super) header: Header,
+    path: PathBuf,
+    /// The byte behind the last frame that was copied.
+    pub(super) position: u64,
+    /// The offset behind the last batch that was copied.
+    pub(super) end: Offset,
+    /// The source will not grow, and all of it was copied.
+    pub(super) is_sealed: bool,
+    /// Corrupt ranges that were left out.
+    pub(super) skipped: Vec<Damage>,
+}
+
+/// What kinds of batches were copied.
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct Seen {
+    pub(super) producer_ids: bool,
+    pub(super) transactions: bool,
+}
+
+impl SegmentCopy {
+    /// Creates an empty copy at `path`.
+    pub(super) fn create(files: Files<'_>, path: PathBuf, header: Header) -> Result<Self> {
+        files.to.create(&path).map_err(|e| Error::io("create", &path, e))?;
+        Ok(Self { header, path, position: FIRST_FRAME, end: header.base_offset, is_sealed: false, skipped: Vec::new() })
+    }
+
+    /// Copies frames up to the first invalid one, and returns what is wrong with that; `None` if the segment is sealed.
+    pub(super) fn extend(
+        &mut self,
+        files: Files<'_>,
+        (source, path): (&dyn File, &Path),
+        seen: &mut Seen,
+    ) -> Result<Option<&'static str>> {
+        let start = self.position;
+        let mut walk = || match self.walk(source, start + FIRST_READ, seen)? {
+            Some(_) if !is_blank(source, self.position)? => self.walk(source, self.header.bytes, seen),
+            stop => Ok(stop),
+        };
+        let invalid = walk().map_err(|e| Error::io("read", path, e))?;
+        if self.position > start {
+            // Valid frames never change, so these are the bytes that were just checked.
+            let target = files.to.open(&self.path).map_err(|e| Error::io("open", &self.path, e))?;
+            let mut buffer = vec![0; CHUNK.min(self.position - start) as usize];
+            for at in (start..self.position).step_by(CHUNK as usize) {
+                let chunk = &mut buffer[..CHUNK.min(self.position - at) as usize];
+                source.read_at(chunk, at).map_err(|e| Error::io("read", path, e))?;
+                files.check_space(&self.path, chunk.len() as u64)?;
+                target.write_at(chunk, at).map_err(|e| Error::io("write", &self.path, e))?;
+            }
+        }
+        Ok(invalid)
+    }
+
+    /// Moves over the valid frames that end before the byte `limit`.
+    fn walk(&mut self, source: &dyn File, limit: u64, seen: &mut Seen) -> io::Result<Option<&'static str>> {
+        let visible = Header { bytes: limit.min(self.header.bytes), ..self.header };
+        let mut window = Window::new(source, &visible);
+        while self.position + HEAD_LEN <= self.header.bytes {
+            if self.position + HEAD_LEN > visible.bytes {
+                return Ok(Some("no frame begins here"));
+            }
+            let (batch, end) = match window.frame(self.position)? {
+                Ok(Frame::Pad) => break,
+                Ok(Frame::Batch { batch, end }) => (*batch.header(), end),
+                Err(reason) => return Ok(Some(reason)),
+            };
+            if batch.base_offset < self.end || batch.base_offset > self.end && self.header.compacted.is_none() {
+                return Ok(Some("a batch does not follow the one before it"));
+            }
+            seen.producer_ids |= batch.producer_id >= 0;
+            seen.transactions |= batch.is_transactional();
+            (self.position, self.end) = (end, batch.end_offset());
+        }
+        self.is_sealed = true;
+        self.end = self.header.compacted.map_or(self.end, |compacted| compacted.end_offset);
+        Ok(None)
+    }
+
+    /// Writes the header, fsyncs the file and returns its size.
+    ///
+    /// The last segment of a log keeps room for the pad that seals it, so that a broker takes it as its active segment.
+    /// An empty one keeps its size, because any batch must fit into it.
+    pub(super) fn finish(&self, files: Files<'_>, is_last: bool) -> Result<u64> {
+        let bytes = match self.header.compacted {
+            None if !is_last => self.position,
+            None if self.position > FIRST_FRAME => (self.position + HEAD_LEN).min(self.header.bytes),
+            _ => self.header.bytes,
+        };
+        let write = || {
+            let file = files.to.open(&self.path)?;
+            file.write_at(&Header { bytes, ..self.header }.encode(), 0)?;
+            file.set_len(bytes)?;
+            file.sync_data()
+        };
+        write().map_err(|e| Error::io("write", &self.path, e))?;
+        Ok(self.position)
+    }
+
+    pub(super) fn discard(self, files: Files<'_>) -> Result<()> {
+        files.to.remove(&self.path).map_err(|e| Error::io("remove", &self.path, e))
+    }
+}
+
+/// Returns whether no frame has been committed at `position`.
+fn is_blank(source: &dyn File, position: u64) -> io::Result<bool> {
+    let mut commit_word = [0; 8];
+    source.read_at(&mut commit_word, position)?;
+    Ok(is_zeros(&commit_word))
+}

@@ -1,0 +1,251 @@
+//! A reader that sits on another host, as the coordinator has it: what it was told and has perhaps not heard.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::sync::Arc;
+
+use crate::broker::group::active::{LiveGroup, Membership};
+use crate::broker::group::exclusive::Reserved;
+use crate::broker::group::member::MemberId;
+use crate::broker::group::offsets::{Commit, Offsets};
+use crate::broker::group::remote::member_messages::{Answer, Call, Errand, Granted, Refused};
+use crate::broker::group::state_machine::Heartbeat;
+use crate::broker::group::topic_metadata::TopicIdPartition;
+use crate::common::error::{Error, Result};
+use crate::common::types::Offset;
+use crate::platform::sync::plain::Mutex;
+
+/// One of them. It leaves when this is dropped.
+#[derive(Debug)]
+pub(crate) struct Seat {
+    reader: Reader,
+    /// The group's locks are taken under it.
+    state: Mutex<State>,
+}
+
+/// Who sits there.
+#[derive(Debug)]
+pub(crate) enum Reader {
+    Member(Arc<Membership>),
+    Sole(Reserved),
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// How many errands were done.
+    done: u64,
+    /// Commits that the reader may not have heard of, by their numbers.
+    commits: BTreeMap<u64, Commitment>,
+    /// The last answer that was given.
+    number: u64,
+    /// What was said in answers that it may not have heard, by their numbers.
+    told: BTreeMap<u64, Heartbeat>,
+    /// The group's version when it was last asked.
+    seen: u64,
+    /// The last generation that the reader was told of.
+    generation: u32,
+}
+
+#[derive(Clone, Debug)]
+enum Commitment {
+    /// Noted, but for what was refused, and on the way up to that offset.
+    Noted(Offset, Option<Refused>),
+    Known(Result<(), Refused>),
+}
+
+impl Seat {
+    pub(crate) fn new(reader: Reader) -> Self {
+        Self { reader, state: Mutex::default() }
+    }
+
+    /// Resumes a restored member. Its first answer repeats everything that it owns and has to release.
+    ///
+    /// # Errors
+    /// [`Error::Evicted`] if its lease has run out.
+    pub(crate) fn resume(member: Arc<Membership>) -> Result<Self> {
+        let heartbeat = member.resume()?;
+        let generation = heartbeat.generation;
+        let state = State { number: 1, generation, told: [(1, heartbeat)].into(), ..State::default() };
+        Ok(Self { reader: Reader::Member(member), state: Mutex::new(state) })
+    }
+
+    /// Returns the member's group; `None` for a sole reader, which is not stored.
+    pub(crate) fn group(&self) -> Option<&Arc<LiveGroup>> {
+        match &self.reader {
+            Reader::Member(member) => Some(member.live_group()),
+            Reader::Sole(_) => None,
+        }
+    }
+
+    /// Returns whether this is a member of a group whose term has ended.
+    pub(crate) fn is_stale(&self) -> bool {
+        self.group().is_some_and(|group| group.store().check_open().is_err())
+    }
+
+    /// How it is called in its group; 0 for one that is alone.
+    pub(crate) fn id(&self) -> MemberId {
+        match &self.reader {
+            Reader::Member(member) => member.id(),
+            Reader::Sole(_) => MemberId(0),
+        }
+    }
+
+    /// Has the member leave now, and stores that without waiting.
+    pub(crate) fn leave(&self) {
+        if let Reader::Member(member) = &self.reader {
+            member.leave();
+            // If this fails the term is over, and the next coordinator evicts the member when its lease ends.
+            let _ = member.live_group().save();
+        }
+    }
+
+    /// Evicts whoever is late in its group.
+    pub(crate) fn tick(&self) {
+        if let Reader::Member(member) = &self.reader {
+            member.tick();
+        }
+    }
+
+    /// Does what a call asks for, each errand once, however often it comes. It does not wait.
+    ///
+    /// # Errors
+    /// [`Error::Evicted`], and [`Error::NotCoordinator`] if another host coordinates by now.
+    pub(crate) fn take(&self, call: &Call) -> Result<()> {
+        let mut state = self.state.lock();
+        state.told.retain(|number, _| *number > call.heard);
+        state.commits.retain(|number, _| *number >= call.first);
+        for (number, errand) in (call.first..).zip(&call.errands) {
+            if number < state.done {
+                continue;
+            }
+            match (errand, &self.reader) {
+                (Errand::Commit(commits, metadata), reader) => {
+                    let commitment = match reader.commit(commits, metadata) {
+                        Ok((end, refusal)) => Commitment::Noted(end, refusal.map(Refused::from)),
+                        Err(error @ (Error::Evicted { .. } | Error::NotCoordinator { .. })) => return Err(error),
+                        Err(error) => Commitment::Known(Err(error.into())),
+                    };
+                    state.commits.insert(number, commitment);
+                }
+                (Errand::CommitWith(commits, parcels), Reader::Member(member)) => {
+                    state.commits.insert(number, Commitment::Noted(member.commit_with(commits, parcels)?, None));
+                }
+                (Errand::Subscribe(topics), Reader::Member(member)) => member.subscribe(topics.clone())?,
+                (Errand::Release(places), Reader::Member(member)) => member.release(places),
+                (Errand::Begin(place, offset), Reader::Member(member)) => {
+                    let begun = member.begin(*place, || Ok(*offset))?;
+                    member.offsets().note_start(member.group(), *place, begun);
+                }
+                (_, Reader::Sole(_)) => {}
+            }
+            state.done = number + 1;
+        }
+        Ok(())
+    }
+
+    /// Waits until it is known what came of all commits.
+    ///
+    /// # Errors
+    /// [`Refused::NotCoordinator`] if a member's commit could not be replicated. It sends it again to the next coordinator.
+    pub(crate) async fn until_committed(&self) -> Result<(), Refused> {
+        while let Some((number, end, refusal)) = self.on_the_way() {
+            let offsets = self.reader.offsets();
+            let synced = offsets.journal().until_synced(end).await;
+            // The claim is lost then: it takes no later commit, and the groups end with it.
+            if synced.is_err() && self.group().is_some() {
+                return Err(Refused::NotCoordinator);
+            }
+            let outcome = synced.map_err(|_| Refused::NotCoordinator).and_then(|()| refusal.map_or(Ok(()), Err));
+            self.state.lock().commits.insert(number, Commitment::Known(outcome));
+            offsets.keep_short_soon();
+        }
+        Ok(())
+    }
+
+    fn on_the_way(&self) -> Option<(u64, Offset, Option<Refused>)> {
+        let state = self.state.lock();
+        state.commits.iter().find_map(|(number, commitment)| match commitment {
+            Commitment::Noted(end, refusal) => Some((*number, *end, refusal.clone())),
+            Commitment::Known(_) => None,
+        })
+    }
+
+    /// Waits until there may be something new to tell.
+    pub(crate) async fn until_news(&self) {
+        let Reader::Member(member) = &self.reader else { return pending().await };
+        let seen = self.state.lock().seen;
+        member.news().until(|| (member.version() != seen).then_some(())).await;
+    }
+
+    /// What there is to be told to a reader that said `call`; whether anything of it is new.
+    ///
+    /// # Errors
+    /// [`Error::Evicted`], [`Error::NotCoordinator`].
+    pub(crate) fn answer(&self, call: &Call) -> Result<(Answer, bool)> {
+        let mut state = self.state.lock();
+        state.number += 1;
+        let number = state.number;
+        match &self.reader {
+            // Who is silent hears nothing, so that it is late in time.
+            Reader::Member(member) if call.is_alive || !member.is_here() => {
+                state.seen = member.version();
+                let heartbeat = member.sync()?;
+                state.generation = heartbeat.generation;
+                state.told.insert(number, heartbeat);
+            }
+            Reader::Member(member) => state.seen = member.version(),
+            Reader::Sole(reserved) if !reserved.is_valid() => {
+                return Err(Error::NotCoordinator { what: "the groups".into() });
+            }
+            Reader::Sole(reserved) if number == 1 => {
+                let assigned = reserved.committed().into_iter().map(|(place, ..)| place).collect();
+                state.told.insert(number, Heartbeat { assigned, ..Heartbeat::default() });
+            }
+            Reader::Sole(_) => {}
+        }
+        let assigned = state.told.values().flat_map(|told| &told.assigned).map(|place| self.reader.granted(*place));
+        let revoke = state.told.values().flat_map(|told| told.revoke.iter().copied());
+        let (assigned, revoke): (Vec<_>, Vec<_>) = (assigned.collect(), revoke.collect());
+        let commits = state.commits.iter().filter_map(|(number, commitment)| match commitment {
+            Commitment::Noted(..) => None,
+            Commitment::Known(outcome) => Some((*number, outcome.clone())),
+        });
+        let commits: Vec<_> = commits.collect();
+        let is_news = !assigned.is_empty() || !revoke.is_empty() || !call.errands.is_empty() || call.heard == 0;
+        let (done, generation) = (state.done, state.generation);
+        Ok((Answer { number, done, generation, assigned, revoke, commits }, is_news))
+    }
+}
+
+impl Reader {
+    fn group(&self) -> &str {
+        match self {
+            Self::Member(member) => member.group(),
+            Self::Sole(reserved) => reserved.group(),
+        }
+    }
+
+    fn offsets(&self) -> &Offsets {
+        match self {
+            Self::Member(member) => member.offsets(),
+            Self::Sole(reserved) => reserved.offsets(),
+        }
+    }
+
+    fn commit(&self, commits: &[Commit], metadata: &str) -> Result<(Offset, Option<Error>)> {
+        match self {
+            Self::Member(member) => member.commit(commits),
+            Self::Sole(reserved) => Ok((reserved.note(commits, metadata)?, None)),
+        }
+    }
+
+    fn granted(&self, place: TopicIdPartition) -> Granted {
+        let begun = match self {
+            Self::Member(member) => member.begun(place),
+            Self::Sole(_) => None,
+        };
+        let noted = self.offsets().note_of(self.group(), place);
+        let (committed, metadata) = noted.map(|noted| (noted.offset, noted.metadata)).unzip();
+        Granted { place, committed, begun, metadata: metadata.unwrap_or_default() }
+    }
+}

@@ -1,0 +1,339 @@
+//! The stored state of one group, and its encoding as updates (F-35).
+//!
+//! The state has two halves that are written separately, because two locks guard them. [`Ownership`] says who owns which
+//! partition, and is the authority on that. [`Clients`] holds what Kafka's two group protocols add. After a crash the
+//! first half may be newer than the second, and restoring a group allows for that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::broker::group::member::{JoinSpec, MemberId, MemberSnapshot};
+use crate::broker::group::topic_metadata::TopicIdPartition;
+use crate::common::config::Assignor;
+use crate::common::types::TopicId;
+
+/// Everything that is stored about one group.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct StoredGroup {
+    pub(crate) ownership: Ownership,
+    pub(crate) clients: Clients,
+}
+
+/// The coordinator's state for the members that can outlive it.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Ownership {
+    pub(crate) generation: u32,
+    pub(crate) members: BTreeMap<MemberId, Owner>,
+}
+
+/// A Kafka client, or an in-process consumer of a cluster.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Owner {
+    /// The number by which an in-process consumer calls the coordinator; `None` for a Kafka client.
+    pub(crate) seat: Option<u64>,
+    pub(crate) member: MemberSnapshot,
+}
+
+/// The protocol state of a group's Kafka clients, by member id.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Clients {
+    pub(crate) classic: ClassicGroup,
+    pub(crate) classic_members: BTreeMap<String, ClassicMember>,
+    pub(crate) consumer_members: BTreeMap<String, ConsumerMember>,
+}
+
+/// The group-wide state of the classic protocol.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct ClassicGroup {
+    pub(crate) generation: i32,
+    /// False while a rebalance is in progress.
+    pub(crate) is_stable: bool,
+    pub(crate) protocol_type: String,
+    pub(crate) protocol: String,
+    /// The member that computes assignments; `None` if the broker does.
+    pub(crate) leader: Option<String>,
+}
+
+/// A member of the classic protocol.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct ClassicMember {
+    pub(crate) instance: Option<String>,
+    pub(crate) client_id: String,
+    pub(crate) client_host: String,
+    pub(crate) session_timeout: Duration,
+    pub(crate) rebalance_timeout: Duration,
+    pub(crate) protocols: Vec<(String, Vec<u8>)>,
+    pub(crate) topics: BTreeSet<String>,
+    pub(crate) assignment: Vec<u8>,
+    /// Present if the broker computes assignments, from the member's first one on.
+    pub(crate) guest: Option<StoredGuest>,
+}
+
+/// The link from a classic member to its [`Owner`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct StoredGuest {
+    pub(crate) owner: MemberId,
+    /// The partitions of its last assignment.
+    pub(crate) assigned: BTreeSet<TopicIdPartition>,
+    /// The partitions that it may be processing.
+    pub(crate) in_use: BTreeSet<TopicIdPartition>,
+}
+
+/// A member of the consumer protocol (KIP-848).
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct ConsumerMember {
+    pub(crate) owner: MemberId,
+    pub(crate) instance: Option<String>,
+    pub(crate) client_id: String,
+    pub(crate) client_host: String,
+    pub(crate) topics: BTreeSet<String>,
+    pub(crate) epoch: i32,
+    pub(crate) previous_epoch: i32,
+    /// The partitions that it may be processing.
+    pub(crate) in_use: BTreeSet<TopicIdPartition>,
+}
+
+// The operations of an update (F-35).
+const RESET: u8 = 0;
+const GENERATION: u8 = 1;
+const OWNER: u8 = 2;
+const CLASSIC_GROUP: u8 = 3;
+const CLASSIC_MEMBER: u8 = 4;
+const CONSUMER_MEMBER: u8 = 5;
+
+impl StoredGroup {
+    /// Returns whether any member is stored.
+    pub(crate) fn has_members(&self) -> bool {
+        !self.ownership.members.is_empty() || self.clients.has_members()
+    }
+
+    /// Encodes an update that turns any state into this one.
+    pub(crate) fn full_update(&self) -> Vec<u8> {
+        let empty = Self::default();
+        [vec![RESET], empty.ownership.update_to(&self.ownership), empty.clients.update_to(&self.clients)].concat()
+    }
+
+    /// Applies an update. Returns `None` if it is malformed.
+    pub(crate) fn apply(&mut self, mut update: &[u8]) -> Option<()> {
+        let input = &mut update;
+        while !input.is_empty() {
+            match u8::decode(input)? {
+                RESET => *self = Self::default(),
+                GENERATION => self.ownership.generation = Field::decode(input)?,
+                OWNER => apply_entry(&mut self.ownership.members, input)?,
+                CLASSIC_GROUP => self.clients.classic = Field::decode(input)?,
+                CLASSIC_MEMBER => apply_entry(&mut self.clients.classic_members, input)?,
+                CONSUMER_MEMBER => apply_entry(&mut self.clients.consumer_members, input)?,
+                _ => return None,
+            }
+        }
+        Some(())
+    }
+}
+
+impl Ownership {
+    /// Encodes the differences to `new`. The update is empty if there are none.
+    pub(crate) fn update_to(&self, new: &Self) -> Vec<u8> {
+        let mut update = Vec::new();
+        diff_value(GENERATION, &self.generation, &new.generation, &mut update);
+        diff_entries(OWNER, &self.members, &new.members, &mut update);
+        update
+    }
+}
+
+impl Clients {
+    /// Returns whether any Kafka client is stored.
+    pub(crate) fn has_members(&self) -> bool {
+        !self.classic_members.is_empty() || !self.consumer_members.is_empty()
+    }
+
+    /// Encodes the differences to `new`. The update is empty if there are none.
+    pub(crate) fn update_to(&self, new: &Self) -> Vec<u8> {
+        let mut update = Vec::new();
+        diff_value(CLASSIC_GROUP, &self.classic, &new.classic, &mut update);
+        diff_entries(CLASSIC_MEMBER, &self.classic_members, &new.classic_members, &mut update);
+        diff_entries(CONSUMER_MEMBER, &self.consumer_members, &new.consumer_members, &mut update);
+        update
+    }
+}
+
+fn diff_value<T: Field + PartialEq>(operation: u8, old: &T, new: &T, update: &mut Vec<u8>) {
+    if old != new {
+        update.push(operation);
+        new.encode(update);
+    }
+}
+
+fn diff_entries<K: Field + Ord, V: Field + PartialEq>(
+    operation: u8,
+    old: &BTreeMap<K, V>,
+    new: &BTreeMap<K, V>,
+    update: &mut Vec<u8>,
+) {
+    let removed = old.keys().filter(|key| !new.contains_key(key)).map(|key| (key, None));
+    let changed = new.iter().filter(|(key, value)| old.get(key) != Some(value)).map(|(key, value)| (key, Some(value)));
+    for (key, value) in removed.chain(changed) {
+        update.push(operation);
+        key.encode(update);
+        encode_option(value, update);
+    }
+}
+
+fn apply_entry<K: Field + Ord, V: Field>(entries: &mut BTreeMap<K, V>, input: &mut &[u8]) -> Option<()> {
+    match Field::decode(input)? {
+        (key, Some(value)) => entries.insert(key, value),
+        (key, None) => entries.remove(&key),
+    };
+    Some(())
+}
+
+/// A value with a binary encoding. Decoding consumes the front of the input, and returns `None` if that is malformed.
+trait Field: Sized {
+    fn encode(&self, output: &mut Vec<u8>);
+    fn decode(input: &mut &[u8]) -> Option<Self>;
+}
+
+macro_rules! integer_fields {
+    ($($integer:ty),*) => {$(
+        impl Field for $integer {
+            fn encode(&self, output: &mut Vec<u8>) {
+                output.extend_from_slice(&self.to_le_bytes());
+            }
+
+            fn decode(input: &mut &[u8]) -> Option<Self> {
+                let (bytes, rest) = input.split_first_chunk()?;
+                *input = rest;
+                Some(Self::from_le_bytes(*bytes))
+            }
+        }
+    )*};
+}
+
+integer_fields!(u8, i32, u32, u64, u128);
+
+/// Encodes each struct as the listed fields, in order.
+macro_rules! struct_fields {
+    ($($name:ident { $($field:tt),* })*) => {$(
+        impl Field for $name {
+            fn encode(&self, output: &mut Vec<u8>) {
+                $(self.$field.encode(output);)*
+            }
+
+            #[allow(clippy::init_numbered_fields, reason = "one macro serves named and numbered fields")]
+            fn decode(input: &mut &[u8]) -> Option<Self> {
+                Some(Self { $($field: Field::decode(input)?),* })
+            }
+        }
+    )*};
+}
+
+struct_fields! {
+    TopicId { 0 }
+    MemberId { 0 }
+    JoinSpec { instance, topics, poll_timeout, session_timeout, rebalance_timeout, assignor, is_guest }
+    MemberSnapshot { spec, is_away, generation, target, owned, revoking }
+    Owner { seat, member }
+    ClassicGroup { generation, is_stable, protocol_type, protocol, leader }
+    ClassicMember {
+        instance, client_id, client_host, session_timeout, rebalance_timeout, protocols, topics, assignment, guest
+    }
+    StoredGuest { owner, assigned, in_use }
+    ConsumerMember { owner, instance, client_id, client_host, topics, epoch, previous_epoch, in_use }
+}
+
+impl Field for bool {
+    fn encode(&self, output: &mut Vec<u8>) {
+        output.push(u8::from(*self));
+    }
+
+    fn decode(input: &mut &[u8]) -> Option<Self> {
+        u8::decode(input).filter(|byte| *byte <= 1).map(|byte| byte == 1)
+    }
+}
+
+impl Field for Duration {
+    fn encode(&self, output: &mut Vec<u8>) {
+        u64::try_from(self.as_millis()).unwrap_or(u64::MAX).encode(output);
+    }
+
+    fn decode(input: &mut &[u8]) -> Option<Self> {
+        u64::decode(input).map(|ms| if ms == u64::MAX { Self::MAX } else { Self::from_millis(ms) })
+    }
+}
+
+impl Field for Assignor {
+    fn encode(&self, output: &mut Vec<u8>) {
+        output.push(match self {
+            Self::Range => 0,
+            Self::RoundRobin => 1,
+            Self::Sticky => 2,
+            Self::CooperativeSticky => 3,
+        });
+    }
+
+    fn decode(input: &mut &[u8]) -> Option<Self> {
+        let assignors = [Self::Range, Self::RoundRobin, Self::Sticky, Self::CooperativeSticky];
+        assignors.get(usize::from(u8::decode(input)?)).copied()
+    }
+}
+
+impl Field for String {
+    fn encode(&self, output: &mut Vec<u8>) {
+        encode_list(self.as_bytes().iter(), output);
+    }
+
+    fn decode(input: &mut &[u8]) -> Option<Self> {
+        Self::from_utf8(Field::decode(input)?).ok()
+    }
+}
+
+impl<A: Field, B: Field> Field for (A, B) {
+    fn encode(&self, output: &mut Vec<u8>) {
+        self.0.encode(output);
+        self.1.encode(output);
+    }
+
+    fn decode(input: &mut &[u8]) -> Option<Self> {
+        Some((A::decode(input)?, B::decode(input)?))
+    }
+}
+
+impl<T: Field> Field for Option<T> {
+    fn encode(&self, output: &mut Vec<u8>) {
+        encode_option(self.as_ref(), output);
+    }
+
+    fn decode(input: &mut &[u8]) -> Option<Self> {
+        if bool::decode(input)? { T::decode(input).map(Some) } else { Some(None) }
+    }
+}
+
+impl<T: Field> Field for Vec<T> {
+    fn encode(&self, output: &mut Vec<u8>) {
+        encode_list(self.iter(), output);
+    }
+
+    fn decode(input: &mut &[u8]) -> Option<Self> {
+        (0..u32::decode(input)?).map(|_| T::decode(input)).collect()
+    }
+}
+
+impl<T: Field + Ord> Field for BTreeSet<T> {
+    fn encode(&self, output: &mut Vec<u8>) {
+        encode_list(self.iter(), output);
+    }
+
+    fn decode(input: &mut &[u8]) -> Option<Self> {
+        Vec::decode(input).map(Self::from_iter)
+    }
+}
+
+fn encode_option(value: Option<&impl Field>, output: &mut Vec<u8>) {
+    value.is_some().encode(output);
+    value.into_iter().for_each(|value| value.encode(output));
+}
+
+fn encode_list<'a, T: Field + 'a>(items: impl ExactSizeIterator<Item = &'a T>, output: &mut Vec<u8>) {
+    u32::try_from(items.len()).expect("a request is shorter than 4 GiB").encode(output);
+    items.for_each(|item| item.encode(output));
+}

@@ -1,0 +1,297 @@
+//! Entries of the log of committed offsets: what they say, as bytes, and back (F-16).
+
+use std::sync::Arc;
+
+use crate::broker::state_store::changelog::{Change, Strange, after_version};
+use crate::common::types::{LeaderEpoch, Offset, PartitionId, Timestamp, TopicId};
+
+const COMMIT_KEY: u16 = 1; // F-16
+const ALIVE_KEY: u16 = 2; // F-16
+const COMMIT_VALUE_BARE: u16 = 1; // F-16: of format version 1, still read
+const COMMIT_VALUE: u16 = 2; // F-16
+const ALIVE_VALUE: u16 = 1; // F-16
+const NO_EPOCH: LeaderEpoch = -1; // F-16
+
+/// A group in a partition. In the order of partitions: what all groups have committed for one lies together.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Key {
+    pub(crate) topic: TopicId,
+    pub(crate) partition: PartitionId,
+    pub(crate) group: Arc<str>,
+}
+
+impl Key {
+    pub(crate) fn new(topic: TopicId, partition: PartitionId, group: &str) -> Self {
+        Self { topic, partition, group: group.into() }
+    }
+}
+
+/// What is committed for one partition.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Committed {
+    /// The next offset that the group has not done with.
+    pub(crate) offset: Offset,
+    pub(crate) leader_epoch: Option<LeaderEpoch>,
+    pub(crate) metadata: String,
+    pub(crate) committed_at: Timestamp,
+}
+
+/// Where a group was in a partition for which it has no commit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Resume {
+    /// At most `i64::MAX`, like every offset.
+    pub(crate) offset: Offset,
+    /// Whether this was a commit. Otherwise the group began there.
+    pub(crate) is_expired: bool,
+}
+
+/// One thing that holds from here on.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Entry {
+    /// How far a group has come in a partition; `None`: nowhere any more.
+    Commit { key: Key, committed: Option<Committed> },
+    /// Until when a group counts as alive; `None`: nobody knows it any more.
+    Alive { group: Arc<str>, until: Option<Timestamp> },
+    /// A resume point; `None` removes it. It is stored in the form of `Alive`, which older releases keep and ignore.
+    Resume { key: Key, resume: Option<Resume> },
+}
+
+impl Entry {
+    /// The entry as it is noted.
+    pub(crate) fn encode(&self) -> Change {
+        match self {
+            Self::Commit { key, committed } => {
+                Change { key: commit_key(key), value: committed.as_ref().map(commit_value) }
+            }
+            Self::Alive { group, until } => Change { key: alive_key(group), value: until.map(alive_value) },
+            Self::Resume { key, resume } => {
+                // F-16
+                let name = format!("\0{:032x}{:08x}{}", key.topic.0, key.partition, key.group);
+                let number =
+                    |it: Resume| if it.is_expired { it.offset.cast_signed() } else { !it.offset.cast_signed() };
+                Change { key: alive_key(&name), value: resume.map(number).map(Timestamp).map(alive_value) }
+            }
+        }
+    }
+
+    /// Reads what was noted. Version 1 of a commit did not say when it was made: it counts as made `now`.
+    ///
+    /// # Errors
+    /// [`Strange`] for what [`encode`](Self::encode) has never made.
+    pub(crate) fn decode(key: &[u8], value: Option<&[u8]>, now: Timestamp) -> Result<Self, Strange> {
+        let (version, key) = version(key).ok_or(Strange::Malformed("a key has no version"))?;
+        match version {
+            COMMIT_KEY => {
+                let key = decode_commit_key(key).ok_or(Strange::Malformed("it is not a committed offset"))?;
+                let committed = value.map(|value| decode_commit_value(value, now)).transpose()?;
+                Ok(Self::Commit { key, committed })
+            }
+            ALIVE_KEY => {
+                let group = text(key).ok_or(Strange::Malformed("a group's name is not text"))?;
+                let until = value.map(decode_alive_value).transpose()?;
+                let resume = until.map(|Timestamp(number)| Resume {
+                    offset: number.max(!number).cast_unsigned(),
+                    is_expired: number >= 0,
+                });
+                Ok(match decode_resume_key(group) {
+                    Some(key) => Self::Resume { key, resume },
+                    None => Self::Alive { group: group.into(), until },
+                })
+            }
+            found => Err(Strange::Version { found, supported: ALIVE_KEY }),
+        }
+    }
+}
+
+/// F-16: version, topic id, partition, group to the end.
+fn commit_key(key: &Key) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(22 + key.group.len());
+    bytes.extend_from_slice(&COMMIT_KEY.to_le_bytes());
+    bytes.extend_from_slice(&key.topic.0.to_le_bytes());
+    bytes.extend_from_slice(&key.partition.to_le_bytes());
+    bytes.extend_from_slice(key.group.as_bytes());
+    bytes
+}
+
+/// F-16: version, offset, leader epoch, time, metadata to the end.
+fn commit_value(committed: &Committed) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(22 + committed.metadata.len());
+    bytes.extend_from_slice(&COMMIT_VALUE.to_le_bytes());
+    bytes.extend_from_slice(&committed.offset.to_le_bytes());
+    bytes.extend_from_slice(&committed.leader_epoch.unwrap_or(NO_EPOCH).to_le_bytes());
+    bytes.extend_from_slice(&committed.committed_at.0.to_le_bytes());
+    bytes.extend_from_slice(committed.metadata.as_bytes());
+    bytes
+}
+
+/// F-16: version, group to the end.
+fn alive_key(group: &str) -> Vec<u8> {
+    [&ALIVE_KEY.to_le_bytes()[..], group.as_bytes()].concat()
+}
+
+/// F-16: version, time.
+fn alive_value(until: Timestamp) -> Vec<u8> {
+    [&ALIVE_VALUE.to_le_bytes()[..], &until.0.to_le_bytes()].concat()
+}
+
+fn version(bytes: &[u8]) -> Option<(u16, &[u8])> {
+    let (version, rest) = bytes.split_first_chunk()?;
+    Some((u16::from_le_bytes(*version), rest))
+}
+
+fn text(bytes: &[u8]) -> Option<&str> {
+    std::str::from_utf8(bytes).ok()
+}
+
+fn decode_commit_key(rest: &[u8]) -> Option<Key> {
+    let (topic, rest) = rest.split_first_chunk()?;
+    let (partition, group) = rest.split_first_chunk()?;
+    Some(Key::new(TopicId(u128::from_le_bytes(*topic)), u32::from_le_bytes(*partition), text(group)?))
+}
+
+/// F-16: NUL, topic id and partition in hex, group to the end.
+fn decode_resume_key(name: &str) -> Option<Key> {
+    let (topic, rest) = name.strip_prefix('\0')?.split_at_checked(32)?;
+    let (partition, group) = rest.split_at_checked(8)?;
+    Some(Key::new(TopicId(u128::from_str_radix(topic, 16).ok()?), u32::from_str_radix(partition, 16).ok()?, group))
+}
+
+fn decode_commit_value(value: &[u8], now: Timestamp) -> Result<Committed, Strange> {
+    let malformed = Strange::Malformed("it is not a committed offset");
+    let (version, rest) = version(value).ok_or(malformed)?;
+    let committed = match version {
+        COMMIT_VALUE_BARE => rest.first_chunk().map(|offset| Committed {
+            offset: u64::from_le_bytes(*offset),
+            leader_epoch: None,
+            metadata: String::new(),
+            committed_at: now,
+        }),
+        COMMIT_VALUE => decode_commit_fields(rest),
+        found => return Err(Strange::Version { found, supported: COMMIT_VALUE }),
+    };
+    committed.ok_or(malformed)
+}
+
+fn decode_commit_fields(rest: &[u8]) -> Option<Committed> {
+    let (offset, rest) = rest.split_first_chunk()?;
+    let (epoch, rest) = rest.split_first_chunk()?;
+    let (committed_at, metadata) = rest.split_first_chunk()?;
+    Some(Committed {
+        offset: u64::from_le_bytes(*offset),
+        leader_epoch: Some(LeaderEpoch::from_le_bytes(*epoch)).filter(|epoch| *epoch != NO_EPOCH),
+        metadata: text(metadata)?.into(),
+        committed_at: Timestamp(i64::from_le_bytes(*committed_at)),
+    })
+}
+
+fn decode_alive_value(value: &[u8]) -> Result<Timestamp, Strange> {
+    let malformed = Strange::Malformed("it does not say until when a group is alive");
+    let until = after_version(value, ALIVE_VALUE, malformed)?.first_chunk().ok_or(malformed)?;
+    Ok(Timestamp(i64::from_le_bytes(*until)))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn entries() -> impl Strategy<Value = Entry> {
+        let key = (any::<u128>(), any::<u32>(), ".{0,9}");
+        let key = key.prop_map(|(topic, partition, group)| Key::new(TopicId(topic), partition, &group));
+        let committed = (any::<u64>(), proptest::option::of(0..i32::MAX), ".{0,9}", any::<i64>()).prop_map(
+            |(offset, leader_epoch, metadata, ms)| Committed {
+                offset,
+                leader_epoch,
+                metadata,
+                committed_at: Timestamp(ms),
+            },
+        );
+        let commit =
+            (key, proptest::option::of(committed)).prop_map(|(key, committed)| Entry::Commit { key, committed });
+        let alive = (".{0,9}", proptest::option::of(any::<i64>()))
+            .prop_map(|(group, ms)| Entry::Alive { group: group.into(), until: ms.map(Timestamp) });
+        prop_oneof![commit, alive]
+    }
+
+    proptest! {
+        #[test]
+        fn what_was_noted_is_read_back(entry in entries()) {
+            let Change { key, value } = entry.encode();
+            prop_assert_eq!(Entry::decode(&key, value.as_deref(), Timestamp(7)), Ok(entry));
+        }
+
+        #[test]
+        fn any_bytes_are_an_entry_or_a_refusal(
+            key in proptest::collection::vec(any::<u8>(), 0..40),
+            value in proptest::option::of(proptest::collection::vec(any::<u8>(), 0..40)),
+            versions in (0_u8..4, 0_u8..4),
+        ) {
+            let with_version = |version: u8, rest: &[u8]| [&[version, 0], rest].concat();
+            let value = value.map(|value| with_version(versions.1, &value));
+            let _ = Entry::decode(&key, value.as_deref(), Timestamp(7));
+            let _ = Entry::decode(&with_version(versions.0, &key), value.as_deref(), Timestamp(7));
+        }
+    }
+
+    #[test]
+    fn entries_have_the_bytes_that_the_format_says() {
+        // F-16, written down by hand.
+        let key = Key::new(TopicId(0x0102), 3, "g");
+        let committed =
+            Committed { offset: 4, leader_epoch: Some(5), metadata: "m".into(), committed_at: Timestamp(-2) };
+        let mut expected = vec![1, 0, 2, 1];
+        expected.extend([0; 14]);
+        expected.extend([3, 0, 0, 0, b'g']);
+        let value = [&[2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0xfe][..], &[0xff; 7], b"m"].concat();
+        let commit = Entry::Commit { key, committed: Some(committed) };
+        assert_eq!(commit.encode(), Change { key: expected, value: Some(value) });
+        let alive = Entry::Alive { group: "g".into(), until: Some(Timestamp(258)) };
+        let value = vec![1, 0, 2, 1, 0, 0, 0, 0, 0, 0];
+        assert_eq!(alive.encode(), Change { key: vec![2, 0, b'g'], value: Some(value) });
+    }
+
+    #[test]
+    fn resume_point_has_the_form_of_an_alive_entry() {
+        // F-16, written down by hand.
+        let name = b"\x02\x00\x000000000000000000000000000000010200000003g";
+        for (is_expired, number) in [(true, 5_i64), (false, -6)] {
+            let entry = Entry::Resume {
+                key: Key::new(TopicId(0x0102), 3, "g"),
+                resume: Some(Resume { offset: 5, is_expired }),
+            };
+            let value = [&[1, 0][..], &number.to_le_bytes()].concat();
+            assert_eq!(Entry::decode(name, Some(&value), Timestamp(0)), Ok(entry.clone()));
+            assert_eq!(entry.encode(), Change { key: name.to_vec(), value: Some(value) });
+        }
+    }
+
+    #[test]
+    fn a_commit_of_version_1_counts_as_made_now() {
+        let entry = Entry::Commit { key: Key::new(TopicId(5), 6, "g"), committed: None };
+        let value = [&[1, 0][..], &77_u64.to_le_bytes()].concat();
+        let read = Entry::decode(&entry.encode().key, Some(&value), Timestamp(9));
+        let Ok(Entry::Commit { committed: Some(committed), .. }) = read else { panic!("{read:?}") };
+        assert_eq!((committed.offset, committed.committed_at), (77, Timestamp(9)));
+        assert_eq!((committed.leader_epoch, &*committed.metadata), (None, ""));
+    }
+
+    #[test]
+    fn a_later_version_of_a_key_or_a_value_is_told_from_damage() {
+        let key = Entry::Commit { key: Key::new(TopicId(5), 6, "g"), committed: None }.encode().key;
+        let alive = Entry::Alive { group: "g".into(), until: None }.encode().key;
+        for (key, value, found, supported) in
+            [(&key, &[3_u8, 0][..], 3, 2), (&alive, &[2, 0], 2, 1), (&vec![3, 0, 1], &[1, 0], 3, 2)]
+        {
+            assert_eq!(
+                Entry::decode(key, Some(value), Timestamp(0)),
+                Err(Strange::Version { found, supported }),
+                "{key:?}"
+            );
+        }
+        for (key, value) in [(&key[..21], &[2_u8, 0][..]), (&key, &[2, 0, 1]), (&[1], &[]), (&alive, &[1, 0, 1])] {
+            let read = Entry::decode(key, Some(value), Timestamp(0));
+            assert!(matches!(read, Err(Strange::Malformed(_))), "{read:?}");
+        }
+    }
+}

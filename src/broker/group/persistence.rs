@@ -1,0 +1,206 @@
+//! The life cycle of stored membership: restoring, handing over, saving and expiring the members of all groups.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+#[cfg(feature = "network")]
+use crate::broker::group::active::Membership;
+#[cfg(feature = "network")]
+use crate::broker::group::exclusive::Reserved;
+use crate::broker::group::membership_record::{Clients, Ownership};
+use crate::broker::group::restored::{Restored, RestoredClients, is_predecessor};
+#[cfg(feature = "network")]
+use crate::broker::group::store::MembershipStore;
+use crate::broker::group::{Caretaker, Groups};
+use crate::common::error::Result;
+use crate::common::types::TopicId;
+
+/// How long the generation of a group without members and offsets is kept. Kafka deletes such groups at each
+/// `offsets.retention.check.interval.ms`, which has this default.
+const EMPTY_GROUP_RETENTION: Duration = Duration::from_secs(600);
+
+impl Groups {
+    /// Puts the stored members back into their groups. Called before any member can join.
+    pub(super) fn restore(&self, caretaker: &Caretaker) {
+        let (mut restored, now) = (Restored::default(), self.registry.home().clock.uptime());
+        let own_seat = self.state.lock().own_seat;
+        let is_gone = |seat: Option<u64>| seat.zip(own_seat).is_some_and(|(seat, own)| is_predecessor(seat, own));
+        for (name, mut stored) in caretaker.store.groups_with_members() {
+            stored.ownership.members.retain(|_, owner| !is_gone(owner.seat));
+            restored.add(now, &name, stored, || self.make_live(caretaker, &mut self.state.lock(), &name));
+        }
+        let client_led = restored.clients.iter().filter(|(_, clients)| clients.is_client_led);
+        self.state.lock().taken.extend(client_led.map(|(name, _)| (name.clone(), caretaker.term)));
+        *caretaker.restored.lock() = restored;
+    }
+
+    /// Deletes the stored state of a group that is being deleted, and blocks until that is durable.
+    ///
+    /// # Errors
+    /// As [`while_empty`](Self::while_empty), and as an append and a sync.
+    pub(crate) fn delete_stored(&self, group: &str) -> Result<()> {
+        let Some(caretaker) = self.loaded() else { return Ok(()) };
+        self.while_empty(group, || caretaker.store.delete(group))?;
+        caretaker.store.sync()
+    }
+
+    /// Evicts a group's restored Kafka clients if they are its only members and have no port to return to.
+    ///
+    /// A tool that opens the directory of a stopped broker could otherwise never reset or delete the group, because each
+    /// open starts new leases.
+    pub(crate) fn evict_unreachable_clients(&self, group: &str) -> Result<()> {
+        let Some(caretaker) = self.caretaker.lock().clone() else { return Ok(()) };
+        if self.registry.home().replication.get().is_some() || self.state.lock().has_kafka_port {
+            caretaker.expire_restored();
+            return Ok(());
+        }
+        if self.live(group).is_some_and(|live| live.describe().members.iter().any(|member| !member.is_guest)) {
+            return Ok(());
+        }
+        self.evict_restored(group)
+    }
+
+    /// Evicts a group's restored members that have not been resumed, and blocks until that is durable.
+    ///
+    /// # Errors
+    /// As an append and a sync.
+    pub(crate) fn evict_restored(&self, group: &str) -> Result<()> {
+        let Some(caretaker) = self.loaded() else { return Ok(()) };
+        let (clients, seats): (_, Vec<_>) = {
+            let Restored { clients, seats } = &mut *caretaker.restored.lock();
+            (clients.remove(group), seats.extract_if(.., |_, member| member.group() == group).collect())
+        };
+        seats.iter().for_each(|(_, member)| member.dismiss());
+        match clients {
+            Some(clients) => caretaker.evict_clients(group, clients)?,
+            None if seats.is_empty() => return Ok(()),
+            None => caretaker.save(group)?,
+        }
+        // They must not return after a power cut, and overwrite the offsets that the caller is about to set.
+        caretaker.store.sync()
+    }
+
+    /// Returns the state of the current term, if it is loaded. Never waits for the disk or for other nodes.
+    fn loaded(&self) -> Option<Arc<Caretaker>> {
+        self.heed_term();
+        self.caretaker.lock().clone()
+    }
+}
+
+#[cfg(feature = "network")]
+impl Groups {
+    /// Notes that restored Kafka clients have a port to return to.
+    pub(crate) fn expect_kafka_clients(&self) {
+        self.state.lock().has_kafka_port = true;
+    }
+
+    /// Notes a seat number of this process, so that the consumers of this node's earlier processes are not restored.
+    pub(crate) fn set_own_seat(&self, seat: u64) {
+        self.state.lock().own_seat = Some(seat);
+    }
+
+    /// Returns the store of the current term, if it is loaded.
+    pub(crate) fn store_if_loaded(&self) -> Option<Arc<MembershipStore>> {
+        self.loaded().map(|caretaker| Arc::clone(&caretaker.store))
+    }
+
+    /// Loads offsets and members, and makes the store ready for a first member. May block.
+    ///
+    /// # Errors
+    /// As [`offsets`](Self::offsets).
+    pub(crate) fn prepare_store(&self) -> Result<()> {
+        self.caretaker()?.store.open_topic()
+    }
+
+    /// Hands over the restored Kafka clients of the term that `store` belongs to, each client-led group with its
+    /// reservation.
+    pub(crate) fn adopt_clients(
+        self: &Arc<Self>,
+        store: &Arc<MembershipStore>,
+    ) -> Vec<(String, RestoredClients, Option<Reserved>)> {
+        let Some(caretaker) = self.loaded().filter(|now| Arc::ptr_eq(&now.store, store)) else { return Vec::new() };
+        caretaker.expire_restored();
+        let restored = std::mem::take(&mut caretaker.restored.lock().clients);
+        let adopt = |(name, clients): (String, RestoredClients)| {
+            let reserve =
+                || Reserved::new(Arc::clone(self), Arc::clone(&caretaker.offsets), name.clone(), caretaker.term);
+            let reserved = clients.is_client_led.then(reserve);
+            (name, clients, reserved)
+        };
+        restored.into_iter().map(adopt).collect()
+    }
+
+    /// Hands over the restored in-process members whose seat numbers match.
+    pub(crate) fn take_restored_seats(&self, matches: impl Fn(u64) -> bool) -> Vec<Arc<Membership>> {
+        let Some(caretaker) = self.loaded() else { return Vec::new() };
+        let seats = &mut caretaker.restored.lock().seats;
+        seats.extract_if(.., |seat, _| matches(*seat)).map(|(_, member)| member).collect()
+    }
+
+    /// Stores who owns what in a group, also if its last member has just left. Does not wait for the disk.
+    ///
+    /// # Errors
+    /// As [`MembershipStore::update`].
+    pub(crate) fn save(&self, store: &Arc<MembershipStore>, group: &str) -> Result<()> {
+        store.check_open()?;
+        self.loaded().map_or_else(|| store.check_open(), |caretaker| caretaker.save(group))
+    }
+}
+
+impl Caretaker {
+    /// Drops the restored members whose leases have ended, so that they keep no group alive or reserved.
+    pub(super) fn expire_restored(&self) {
+        let now = self.registry.home().clock.uptime();
+        let (clients, seats): (Vec<_>, Vec<_>) = {
+            let Restored { clients, seats } = &mut *self.restored.lock();
+            let clients = clients.extract_if(.., |_, clients| clients.expires_at <= now).collect();
+            (clients, seats.extract_if(.., |_, member| !member.is_here()).collect())
+        };
+        drop(seats);
+        for (group, clients) in clients {
+            // If this fails, the next start restores them and expires them again.
+            let _ = self.evict_clients(&group, clients);
+        }
+    }
+
+    /// Deletes the stored groups that have neither members nor offsets for `topics`, and keeps the log short.
+    pub(super) fn expire_stored(&self, topics: &BTreeSet<TopicId>) -> Result<()> {
+        let mut keep = self.offsets.groups(topics);
+        let live = self.state.lock().all_live();
+        keep.extend(live.keys().map(|group| group.as_str().into()));
+        self.store.expire(EMPTY_GROUP_RETENTION.min(self.retention), &keep)?;
+        self.store.rewrite_if_due()
+    }
+
+    fn evict_clients(&self, group: &str, clients: RestoredClients) -> Result<()> {
+        let RestoredClients { members, is_client_led, .. } = clients;
+        for member in members.into_values() {
+            // An eviction by the lease raises an alert.
+            member.tick();
+            member.dismiss();
+        }
+        let forgotten = self.store.update(group, |stored| {
+            stored.clients.update_to(&Clients { classic: stored.clients.classic.clone(), ..Clients::default() })
+        });
+        if is_client_led {
+            let mut state = self.state.lock();
+            if state.taken.get(group) == Some(&self.term) {
+                state.taken.remove(group);
+            }
+        }
+        forgotten.and_then(|()| self.save(group))
+    }
+
+    fn save(&self, group: &str) -> Result<()> {
+        let state = self.state.lock();
+        if let Some(live) = state.live.get(group).and_then(Weak::upgrade) {
+            drop(state);
+            return live.save();
+        }
+        // Under the lock, so that this does not overwrite what a new first member stores.
+        self.store.update(group, |stored| {
+            stored.ownership.update_to(&Ownership { generation: stored.ownership.generation, ..Ownership::default() })
+        })
+    }
+}

@@ -1,0 +1,86 @@
+//! Members that were loaded from the store and have not been resumed yet.
+//!
+//! Loading puts every stored member back into its group, so its partitions are protected before any port is open. The
+//! Kafka port then adopts the Kafka clients, and an in-process consumer of a cluster resumes its seat with its next call.
+//! Until then a member has a lease, and it is evicted when the lease ends.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::broker::group::active::{LiveGroup, Membership};
+use crate::broker::group::member::MemberId;
+use crate::broker::group::membership_record::StoredGroup;
+
+/// How long an in-process consumer of a cluster and its coordinator wait for each other. The consumer calls every second.
+pub(crate) const SEAT_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// A node's seat numbers consist of a hash of its name in the bits from this one up, 16 random bits that identify the
+/// process, and a counter.
+pub(crate) const NODE_SHIFT: u32 = 40;
+/// The lowest of the bits that identify the process.
+pub(crate) const PROCESS_SHIFT: u32 = 24;
+
+/// Returns whether `seat` was drawn by the same node as `current` but in another process, which has ended.
+pub(crate) fn is_predecessor(seat: u64, current: u64) -> bool {
+    seat >> NODE_SHIFT == current >> NODE_SHIFT && seat >> PROCESS_SHIFT != current >> PROCESS_SHIFT
+}
+
+/// The restored members of all groups. Dropping a handle wakes other members, so it is not done under a lock.
+#[derive(Debug, Default)]
+pub(crate) struct Restored {
+    /// Kafka clients, by group.
+    pub(crate) clients: BTreeMap<String, RestoredClients>,
+    /// In-process consumers of a cluster, by seat number.
+    pub(crate) seats: BTreeMap<u64, Arc<Membership>>,
+}
+
+/// The restored Kafka clients of one group.
+#[derive(Debug)]
+pub(crate) struct RestoredClients {
+    pub(crate) members: BTreeMap<MemberId, Arc<Membership>>,
+    /// Whether a client computes the assignments, so that the group is reserved for the clients.
+    pub(crate) is_client_led: bool,
+    /// The uptime at which the last lease ends.
+    pub(crate) expires_at: Duration,
+}
+
+impl Restored {
+    /// Restores one group. `make_live` creates the group if the broker assigns its partitions.
+    pub(crate) fn add(
+        &mut self,
+        now: Duration,
+        name: &str,
+        stored: StoredGroup,
+        make_live: impl FnOnce() -> Arc<LiveGroup>,
+    ) {
+        let StoredGroup { ownership, clients } = stored;
+        let classic = clients.classic_members.values();
+        let sessions: BTreeMap<MemberId, Duration> =
+            classic.clone().filter_map(|member| Some((member.guest.as_ref()?.owner, member.session_timeout))).collect();
+        let mut longest = classic.map(|member| member.session_timeout).max().unwrap_or_default();
+        let is_client_led = clients.classic.leader.is_some() && !clients.classic_members.is_empty();
+        let mut members = BTreeMap::new();
+        if !is_client_led {
+            let restored = make_live().restore(ownership, |id, owner| {
+                if owner.seat.is_some() {
+                    return Some(SEAT_TIMEOUT);
+                }
+                let is_consumer = || clients.consumer_members.values().any(|member| member.owner == id);
+                let session = || (owner.member.is_away || is_consumer()).then_some(owner.member.spec.session_timeout);
+                // A member without protocol state has left, or was never told that it had joined.
+                let lease = sessions.get(&id).copied().or_else(session)?;
+                longest = longest.max(lease);
+                Some(lease)
+            });
+            for (seat, member) in restored {
+                match seat {
+                    Some(seat) => self.seats.insert(seat, member),
+                    None => members.insert(member.id(), member),
+                };
+            }
+        }
+        let expires_at = now.saturating_add(longest);
+        self.clients.insert(name.into(), RestoredClients { members, is_client_led, expires_at });
+    }
+}

@@ -1,0 +1,334 @@
+//! The membership store: the members of all groups, kept in a [journal](crate::broker::state_store::changelog) so that they survive a restart
+//! and a change of coordinator (F-35).
+//!
+//! A caller passes in the current state of a group, and the store appends only the difference. An update may need
+//! several records. A reader ignores an update whose last record is missing, so each update is atomic.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Bound, ControlFlow};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use crate::broker::group::membership_record::{Ownership, StoredGroup};
+use crate::broker::state_store::changelog::{Change, Journal, Strange, after_version};
+use crate::broker::topic::registry::Registry;
+use crate::common::error::{Error, Result};
+use crate::common::types::Offset;
+use crate::platform::sync::plain::{Mutex, MutexGuard};
+use crate::platform::sync::{AtomicBool, Ordering};
+
+/// The internal topic. Releases that do not know it replicate it and never read it.
+pub(crate) const MEMBERS_TOPIC: &str = "__group_members";
+const VERSION: u16 = 1; // F-35
+/// The most bytes of an update in one record.
+const PART_BYTES: usize = 32 << 10;
+/// The approximate size of a record, its batch header and its frame without key and value.
+const RECORD_OVERHEAD: u64 = 100;
+/// The log is rewritten when it is this much larger than four times the state.
+const SPARE_BYTES: u64 = 1 << 20;
+
+/// The stored groups of one broker, or of one term of a cluster's coordinator.
+#[derive(Debug)]
+pub(crate) struct MembershipStore {
+    registry: Arc<Registry>,
+    /// Empty until the topic exists. A broker without Kafka clients and without a cluster never creates it.
+    journal: OnceLock<Journal>,
+    is_closed: AtomicBool,
+    /// Guards the table and the order of appends (J-1). It is taken under a group's locks.
+    table: Mutex<Table>,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    groups: BTreeMap<String, Entry>,
+    /// The size of the log.
+    log_bytes: u64,
+    /// The size at which the log is rewritten.
+    rewrite_at: u64,
+}
+
+#[derive(Debug, Default)]
+struct Entry {
+    group: StoredGroup,
+    /// The end of the group's last update in the log.
+    end: Offset,
+    /// The uptime at which the group was last updated or loaded.
+    updated_at: Duration,
+}
+
+impl MembershipStore {
+    /// Loads the stored groups. A cluster's coordinator always opens the topic, to fence its predecessor (J-4).
+    ///
+    /// # Errors
+    /// As [`Journal::open`].
+    pub(crate) fn open(registry: &Arc<Registry>) -> Result<Self> {
+        let (journal, is_closed, table) = Default::default();
+        let store = Self { registry: Arc::clone(registry), journal, is_closed, table };
+        if registry.home().replication.get().is_some() || Journal::exists(registry, MEMBERS_TOPIC) {
+            store.open_topic()?;
+        }
+        Ok(store)
+    }
+
+    /// Opens or creates the topic, which must precede the first update. Blocks on the disk the first time.
+    ///
+    /// # Errors
+    /// As [`Journal::open`].
+    pub(crate) fn open_topic(&self) -> Result<()> {
+        if self.journal.get().is_some() {
+            return Ok(());
+        }
+        let mut replay = Replay::default();
+        let journal = Journal::open(&self.registry, MEMBERS_TOPIC, |key, value| replay.read(key, value))?;
+        let mut table = self.table.lock();
+        // Two first joins can race to create the topic. Both have read an empty log.
+        if self.journal.set(journal).is_ok() {
+            let updated_at = self.now();
+            let state_bytes = replay.groups.iter().map(|(name, group)| size(&records(name, &group.full_update())));
+            table.rewrite_at = rewrite_threshold(state_bytes.sum());
+            table.log_bytes = replay.log_bytes;
+            let entry = |(name, group)| (name, Entry { group, end: 0, updated_at });
+            table.groups = replay.groups.into_iter().map(entry).collect();
+        }
+        Ok(())
+    }
+
+    /// Refuses all further updates, because this node's term as coordinator has ended.
+    pub(crate) fn close(&self) {
+        // Release: pairs with the Acquire in `check_open`.
+        self.is_closed.store(true, Ordering::Release);
+    }
+
+    /// Checks that the store's term has not ended.
+    ///
+    /// # Errors
+    /// [`Error::NotCoordinator`].
+    pub(crate) fn check_open(&self) -> Result<()> {
+        // Acquire: pairs with the Release in `close`.
+        if self.is_closed.load(Ordering::Acquire) { Err(not_coordinator()) } else { Ok(()) }
+    }
+
+    /// Returns whether another node has claimed the log, or an update failed to replicate.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.journal.get().is_some_and(Journal::is_lost)
+    }
+
+    /// Returns a copy of every group that has members.
+    pub(crate) fn groups_with_members(&self) -> Vec<(String, StoredGroup)> {
+        let table = self.table.lock();
+        let groups = table.groups.iter().filter(|(_, entry)| entry.group.has_members());
+        groups.map(|(name, entry)| (name.clone(), entry.group.clone())).collect()
+    }
+
+    /// Reads from a group, if it is stored.
+    pub(crate) fn read<R>(&self, name: &str, read: impl FnOnce(&StoredGroup) -> R) -> Option<R> {
+        self.table.lock().groups.get(name).map(|entry| read(&entry.group))
+    }
+
+    /// Returns the offset to [wait for](Self::until_durable) before a member hears of the group's stored state.
+    #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "stored members come by the network"))]
+    pub(crate) fn end_of(&self, name: &str) -> Offset {
+        self.table.lock().groups.get(name).map_or(0, |entry| entry.end)
+    }
+
+    /// Stores who owns what. A group that has only ever had in-process members of a single broker is not stored.
+    ///
+    /// # Errors
+    /// As [`update`](Self::update).
+    pub(crate) fn put_ownership(&self, name: &str, new: Ownership) -> Result<()> {
+        if new.members.is_empty() && self.read(name, |_| ()).is_none() {
+            return self.check_open();
+        }
+        self.update(name, |old| old.ownership.update_to(&new))
+    }
+
+    /// Appends the update that `diff` computes from the stored state, unless it is empty. Does not wait for the disk.
+    ///
+    /// # Errors
+    /// [`Error::NotCoordinator`], and as [`Journal::append`]. The stored state is unchanged then.
+    pub(crate) fn update(&self, name: &str, diff: impl FnOnce(&StoredGroup) -> Vec<u8>) -> Result<()> {
+        self.check_open()?;
+        let mut table = self.table.lock();
+        let update = diff(table.groups.get(name).map_or(&StoredGroup::default(), |entry| &entry.group));
+        if update.is_empty() {
+            return Ok(());
+        }
+        let end = self.append(&mut table, records(name, &update))?;
+        let entry = table.groups.entry(name.into()).or_default();
+        entry.group.apply(&update).expect("an update that was just encoded can be decoded");
+        (entry.end, entry.updated_at) = (end, self.now());
+        Ok(())
+    }
+
+    /// Deletes a group, if it is stored. Does not wait for the disk.
+    ///
+    /// # Errors
+    /// As [`update`](Self::update).
+    pub(crate) fn delete(&self, name: &str) -> Result<()> {
+        self.check_open()?;
+        self.delete_locked(&mut self.table.lock(), name)
+    }
+
+    /// Deletes the groups that have had no members for `idle`, except for those in `keep`.
+    ///
+    /// # Errors
+    /// As [`update`](Self::update).
+    pub(crate) fn expire(&self, idle: Duration, keep: &BTreeSet<Arc<str>>) -> Result<()> {
+        self.check_open()?;
+        let (mut table, now) = (self.table.lock(), self.now());
+        let is_idle = |entry: &Entry| !entry.group.has_members() && now.saturating_sub(entry.updated_at) >= idle;
+        let expired = table.groups.iter().filter(|(name, entry)| is_idle(entry) && !keep.contains(name.as_str()));
+        let expired: Vec<String> = expired.map(|(name, _)| name.clone()).collect();
+        expired.iter().try_for_each(|name| self.delete_locked(&mut table, name))
+    }
+
+    /// Waits until the log is on the disk, or on a quorum, up to `end`.
+    ///
+    /// # Errors
+    /// As [`Journal::until_synced`].
+    #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "stored members come by the network"))]
+    pub(crate) async fn until_durable(&self, end: Offset) -> Result<()> {
+        match self.journal.get() {
+            Some(journal) => journal.until_synced(end).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Blocks until every update so far is durable.
+    ///
+    /// # Errors
+    /// As [`Journal::sync_to`].
+    pub(crate) fn sync(&self) -> Result<()> {
+        self.journal.get().map_or(Ok(()), |journal| journal.sync_to(journal.end()))
+    }
+
+    /// Rewrites the log if most of it is obsolete. Blocks on the disk.
+    ///
+    /// # Errors
+    /// As [`Journal::rewrite`].
+    pub(crate) fn rewrite_if_due(&self) -> Result<()> {
+        let obsolete = Some(self.table.lock()).filter(|table| table.is_rewrite_due()).map(|table| table.log_bytes);
+        let (Some(journal), Some(obsolete)) = (self.journal.get(), obsolete) else { return Ok(()) };
+        let (mut after, mut state_bytes) = (Bound::<String>::Unbounded, 0);
+        journal.rewrite(|| {
+            let mut table = self.table.lock();
+            let Some((name, entry)) = table.groups.range((after.clone(), Bound::Unbounded)).next() else {
+                return Ok(ControlFlow::Break(()));
+            };
+            let copy = records(name, &entry.group.full_update());
+            after = Bound::Excluded(name.clone());
+            state_bytes += size(&copy);
+            self.append(&mut table, copy)?;
+            MutexGuard::unlock_fair(table);
+            Ok(ControlFlow::Continue(()))
+        })?;
+        let mut table = self.table.lock();
+        table.log_bytes = table.log_bytes.saturating_sub(obsolete);
+        table.rewrite_at = rewrite_threshold(state_bytes);
+        Ok(())
+    }
+
+    fn delete_locked(&self, table: &mut Table, name: &str) -> Result<()> {
+        if table.groups.contains_key(name) {
+            self.append(table, vec![Change { key: key(name), value: None }])?;
+            table.groups.remove(name);
+        }
+        Ok(())
+    }
+
+    fn append(&self, table: &mut Table, records: Vec<Change>) -> Result<Offset> {
+        let (bytes, was_due) = (size(&records), table.is_rewrite_due());
+        let end = self.journal.get().ok_or_else(not_coordinator)?.append(records)?;
+        table.log_bytes += bytes;
+        if table.is_rewrite_due() && !was_due {
+            self.registry.home().housekeeper.hurry();
+        }
+        Ok(end)
+    }
+
+    fn now(&self) -> Duration {
+        self.registry.home().clock.uptime()
+    }
+}
+
+impl Table {
+    fn is_rewrite_due(&self) -> bool {
+        self.log_bytes > self.rewrite_at
+    }
+}
+
+fn rewrite_threshold(state_bytes: u64) -> u64 {
+    4 * state_bytes + SPARE_BYTES
+}
+
+/// Returns the error of a node that does not coordinate the groups.
+pub(crate) fn not_coordinator() -> Error {
+    Error::NotCoordinator { what: "the groups".into() }
+}
+
+fn key(name: &str) -> Vec<u8> {
+    [&VERSION.to_le_bytes(), name.as_bytes()].concat()
+}
+
+/// Splits an update into records (F-35).
+fn records(name: &str, update: &[u8]) -> Vec<Change> {
+    let parts = u32::try_from(update.len().div_ceil(PART_BYTES)).expect("an update fits into memory");
+    let record = |(index, part): (u32, &[u8])| {
+        let value = [&VERSION.to_le_bytes()[..], &index.to_le_bytes(), &parts.to_le_bytes(), part].concat();
+        Change { key: key(name), value: Some(value) }
+    };
+    (0..).zip(update.chunks(PART_BYTES)).map(record).collect()
+}
+
+fn size(records: &[Change]) -> u64 {
+    records.iter().map(|record| record_size(&record.key, record.value.as_deref())).sum()
+}
+
+fn record_size(key: &[u8], value: Option<&[u8]>) -> u64 {
+    RECORD_OVERHEAD + (key.len() + value.map_or(0, <[u8]>::len)) as u64
+}
+
+/// The state that the records read so far amount to.
+#[derive(Default)]
+struct Replay {
+    groups: BTreeMap<String, StoredGroup>,
+    log_bytes: u64,
+    /// The parts of the update that is being read.
+    update: Vec<u8>,
+    /// The group and the index of the part that continues it.
+    expected: Option<(String, u32)>,
+}
+
+impl Replay {
+    fn read(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), Strange> {
+        let malformed = Strange::Malformed("it is not an update of a group's members");
+        self.log_bytes += record_size(key, value);
+        let name = std::str::from_utf8(after_version(key, VERSION, malformed)?).map_err(|_| malformed)?;
+        let expected = self.expected.take();
+        let Some(value) = value else {
+            self.groups.remove(name);
+            return Ok(());
+        };
+        let (index, rest) = after_version(value, VERSION, malformed)?.split_first_chunk().ok_or(malformed)?;
+        let (parts, part) = rest.split_first_chunk().ok_or(malformed)?;
+        let (index, parts) = (u32::from_le_bytes(*index), u32::from_le_bytes(*parts));
+        if index >= parts {
+            return Err(malformed);
+        }
+        if index == 0 {
+            self.update.clear();
+        } else if expected.is_none_or(|(group, next)| group != name || next != index) {
+            // A rewrite has trimmed the log in the middle of this update. A full copy of the group follows.
+            return Ok(());
+        }
+        self.update.extend_from_slice(part);
+        if index + 1 < parts {
+            self.expected = Some((name.into(), index + 1));
+            return Ok(());
+        }
+        self.groups.entry(name.into()).or_default().apply(&self.update).ok_or(malformed)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,159 @@
+//! Entries of the log of ACLs: what they say, as bytes, and back (F-24).
+
+use std::net::IpAddr;
+
+use crate::broker::auth::acl::{Acl, Permission};
+use crate::broker::auth::resource::{NameMatch, Operation, ResourceKind, ResourcePattern};
+use crate::broker::state_store::changelog::{Change, Strange, after_version};
+
+const KEY: u16 = 1; // F-24
+const VALUE: u16 = 1; // F-24
+
+const MALFORMED: Strange = Strange::Malformed("it is not an ACL");
+
+/// An ACL that holds from here on, or does no more.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Entry {
+    Holds(Acl),
+    Gone(Acl),
+}
+
+impl Entry {
+    /// The entry as it is noted.
+    pub(crate) fn encode(&self) -> Change {
+        match self {
+            Self::Holds(acl) => Change { key: encode_key(acl), value: Some(VALUE.to_le_bytes().into()) },
+            Self::Gone(acl) => Change { key: encode_key(acl), value: None },
+        }
+    }
+
+    /// Reads what was noted.
+    ///
+    /// # Errors
+    /// [`Strange`] for what [`encode`](Self::encode) has never made.
+    pub(crate) fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Self, Strange> {
+        let acl = decode_acl(after_version(key, KEY, MALFORMED)?).ok_or(MALFORMED)?;
+        match value {
+            None => Ok(Self::Gone(acl)),
+            Some(value) => after_version(value, VALUE, MALFORMED).map(|_| Self::Holds(acl)),
+        }
+    }
+}
+
+/// F-24: version, Kafka's numbers, host, length of the resource's name, that name, principal to the end.
+fn encode_key(acl: &Acl) -> Vec<u8> {
+    let Acl { resource, principal, host, operation, permission } = acl;
+    let mut key = Vec::with_capacity(27 + resource.name.len() + principal.as_str().len());
+    key.extend_from_slice(&KEY.to_le_bytes());
+    key.extend_from_slice(&[resource.kind.code(), resource.matches.code(), operation.code(), permission.code()]);
+    match host {
+        None => key.push(0),
+        Some(IpAddr::V4(host)) => key.extend([&[4][..], &host.octets()].concat()),
+        Some(IpAddr::V6(host)) => key.extend([&[6][..], &host.octets()].concat()),
+    }
+    // A longer one does not fit into a record.
+    key.extend_from_slice(&u32::try_from(resource.name.len()).unwrap_or(u32::MAX).to_le_bytes());
+    key.extend_from_slice(resource.name.as_bytes());
+    key.extend_from_slice(principal.as_str().as_bytes());
+    key
+}
+
+fn decode_acl(rest: &[u8]) -> Option<Acl> {
+    let ([kind, matches, operation, permission, family], rest) = rest.split_first_chunk()?;
+    let (host, rest) = match family {
+        0 => (None, rest),
+        4 => rest.split_first_chunk::<4>().map(|(host, rest)| (Some(IpAddr::from(*host)), rest))?,
+        6 => rest.split_first_chunk::<16>().map(|(host, rest)| (Some(IpAddr::from(*host)), rest))?,
+        _ => return None,
+    };
+    let (len, rest) = rest.split_first_chunk()?;
+    let (name, principal) = rest.split_at_checked(usize::try_from(u32::from_le_bytes(*len)).ok()?)?;
+    let resource = ResourcePattern {
+        kind: ResourceKind::from_code(*kind)?,
+        name: text(name)?.into(),
+        matches: NameMatch::from_code(*matches)?,
+    };
+    Some(Acl {
+        resource,
+        principal: text(principal)?.parse().ok()?,
+        host,
+        operation: Operation::from_code(*operation)?,
+        permission: Permission::from_code(*permission)?,
+    })
+}
+
+fn text(bytes: &[u8]) -> Option<&str> {
+    std::str::from_utf8(bytes).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::broker::auth::principal::Principal;
+    use crate::broker::auth::resource::Resource;
+
+    fn acls() -> impl Strategy<Value = Acl> {
+        let pattern = (0_u8..8, 0_u8..8, ".{0,9}").prop_filter_map("no such number", |(kind, matches, name)| {
+            Some(ResourcePattern {
+                kind: ResourceKind::from_code(kind)?,
+                matches: NameMatch::from_code(matches)?,
+                name,
+            })
+        });
+        let host = proptest::option::of(any::<IpAddr>());
+        let what = (0_u8..20, any::<bool>()).prop_filter_map("no such number", |(operation, is_allowed)| {
+            let permission = if is_allowed { Permission::Allow } else { Permission::Deny };
+            Some((Operation::from_code(operation)?, permission))
+        });
+        (pattern, ".{1,9}", host, what).prop_map(|(resource, name, host, (operation, permission))| Acl {
+            resource,
+            principal: Principal::user(&name),
+            host,
+            operation,
+            permission,
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn what_was_noted_is_read_back(acl in acls(), holds in any::<bool>()) {
+            let entry = if holds { Entry::Holds(acl) } else { Entry::Gone(acl) };
+            let Change { key, value } = entry.encode();
+            prop_assert_eq!(Entry::decode(&key, value.as_deref()), Ok(entry));
+        }
+
+        #[test]
+        fn any_bytes_are_an_entry_or_a_refusal(
+            acl in acls(),
+            bytes in proptest::collection::vec(any::<u8>(), 0..40),
+            at in 0_usize..40,
+        ) {
+            let mut key = Entry::Gone(acl).encode().key;
+            key.splice(at.min(key.len()).., bytes.iter().copied());
+            let _ = Entry::decode(&key, None);
+            let _ = Entry::decode(&bytes, Some(&bytes));
+        }
+    }
+
+    #[test]
+    fn entries_have_the_bytes_that_the_format_says() {
+        // F-24, written down by hand.
+        let acl = Acl::allow(Principal::user("a"), Operation::Read, Resource::topic("t").prefixed());
+        let everywhere = [&[1, 0, 2, 4, 3, 3, 0, 1, 0, 0, 0, b't'][..], b"User:a"].concat();
+        assert_eq!(Entry::Holds(acl.clone()).encode(), Change { key: everywhere, value: Some(vec![1, 0]) });
+        let there = [&[1, 0, 2, 4, 3, 3, 4, 10, 0, 0, 7, 1, 0, 0, 0, b't'][..], b"User:a"].concat();
+        let from_there = acl.only_from([10, 0, 0, 7].into());
+        assert_eq!(Entry::Gone(from_there).encode(), Change { key: there, value: None });
+    }
+
+    #[test]
+    fn a_later_version_is_told_from_damage() {
+        let key = Entry::Gone(Acl::deny(Principal::everybody(), Operation::All, Resource::CLUSTER)).encode().key;
+        assert_eq!(Entry::decode(&[2, 0], None), Err(Strange::Version { found: 2, supported: 1 }));
+        assert_eq!(Entry::decode(&key, Some(&[2, 0])), Err(Strange::Version { found: 2, supported: 1 }));
+        assert_eq!(Entry::decode(&key[..8], None), Err(MALFORMED));
+        assert_eq!(Entry::decode(&key, Some(&[1])), Err(MALFORMED));
+    }
+}

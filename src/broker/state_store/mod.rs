@@ -1,0 +1,7 @@
+//! Key-value tables that persist in internal changelog topics, and the ACL and quota tables built on them.
+
+pub(crate) mod writer_fence;
+pub(crate) mod changelog;
+pub(crate) mod table;
+pub(crate) mod acls;
+pub(crate) mod quotas;

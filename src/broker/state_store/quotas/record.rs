@@ -1,0 +1,173 @@
+//! Entries of the log of quotas: what they say, as bytes, and back (F-25).
+
+use crate::broker::auth::principal::Principal;
+use crate::broker::auth::quota::{Quota, QuotaEntity};
+use crate::broker::state_store::changelog::{Change, Strange, after_version};
+use crate::common::types::TopicName;
+
+const KEY: u16 = 1; // F-25
+const VALUE: u16 = 1; // F-25
+
+const OF_PRINCIPAL: u8 = 1; // F-25
+const OF_CLIENT: u8 = 2; // F-25
+const OF_PRINCIPAL_CLIENT: u8 = 3; // F-25
+const OF_TOPIC: u8 = 4; // F-25
+
+/// F-25: instead of a length, each that has no quota of its own.
+const EACH: u32 = u32::MAX;
+/// F-25
+const NO_LIMIT: u64 = u64::MAX;
+
+const MALFORMED: Strange = Strange::Malformed("it is not a quota");
+
+/// What somebody's quota is from here on; `None`: they have none any more.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Entry {
+    pub(crate) entity: QuotaEntity,
+    pub(crate) quota: Option<Quota>,
+}
+
+impl Entry {
+    /// The entry as it is noted.
+    pub(crate) fn encode(&self) -> Change {
+        Change { key: encode_entity(&self.entity), value: self.quota.as_ref().map(encode_quota) }
+    }
+
+    /// Reads what was noted.
+    ///
+    /// # Errors
+    /// [`Strange`] for what [`encode`](Self::encode) has never made.
+    pub(crate) fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Self, Strange> {
+        let entity = decode_entity(after_version(key, KEY, MALFORMED)?).ok_or(MALFORMED)?;
+        let quota =
+            value.map(|value| decode_quota(after_version(value, VALUE, MALFORMED)?).ok_or(MALFORMED)).transpose()?;
+        Ok(Self { entity, quota })
+    }
+}
+
+/// F-25: version, kind, names.
+fn encode_entity(entity: &QuotaEntity) -> Vec<u8> {
+    let principal = |who: &Option<Principal>| encode_name(who.as_ref().map(Principal::as_str));
+    let client = |name: &Option<String>| encode_name(name.as_deref());
+    let (kind, names) = match entity {
+        QuotaEntity::Principal(who) => (OF_PRINCIPAL, principal(who)),
+        QuotaEntity::Client(name) => (OF_CLIENT, client(name)),
+        QuotaEntity::PrincipalClient(who, name) => (OF_PRINCIPAL_CLIENT, [principal(who), client(name)].concat()),
+        QuotaEntity::Topic(name) => (OF_TOPIC, encode_name(name.as_ref().map(TopicName::as_str))),
+    };
+    [&KEY.to_le_bytes()[..], &[kind], &names].concat()
+}
+
+/// F-25: length, UTF-8.
+fn encode_name(name: Option<&str>) -> Vec<u8> {
+    let Some(name) = name else { return EACH.to_le_bytes().into() };
+    // A longer one does not fit into a record.
+    let len = u32::try_from(name.len()).unwrap_or(EACH);
+    [&len.to_le_bytes()[..], name.as_bytes()].concat()
+}
+
+/// F-25: version, three limits.
+fn encode_quota(quota: &Quota) -> Vec<u8> {
+    let Quota { produce_bytes, fetch_bytes, requests } = quota;
+    let limits = [produce_bytes, fetch_bytes, requests].map(|limit| limit.unwrap_or(NO_LIMIT).to_le_bytes());
+    [&VALUE.to_le_bytes()[..], limits.as_flattened()].concat()
+}
+
+fn decode_entity(rest: &[u8]) -> Option<QuotaEntity> {
+    let principal = |name: Option<&str>| name.map(str::parse).transpose().ok();
+    let (kind, rest) = rest.split_first()?;
+    let (first, rest) = decode_name(rest)?;
+    let (entity, rest) = match *kind {
+        OF_PRINCIPAL => (QuotaEntity::Principal(principal(first)?), rest),
+        OF_CLIENT => (QuotaEntity::Client(first.map(Into::into)), rest),
+        OF_PRINCIPAL_CLIENT => {
+            let (second, rest) = decode_name(rest)?;
+            (QuotaEntity::PrincipalClient(principal(first)?, second.map(Into::into)), rest)
+        }
+        OF_TOPIC => (QuotaEntity::Topic(first.map(TopicName::new).transpose().ok()?), rest),
+        _ => return None,
+    };
+    rest.is_empty().then_some(entity)
+}
+
+fn decode_name(bytes: &[u8]) -> Option<(Option<&str>, &[u8])> {
+    let (len, rest) = bytes.split_first_chunk()?;
+    match u32::from_le_bytes(*len) {
+        EACH => Some((None, rest)),
+        len => {
+            let (name, rest) = rest.split_at_checked(usize::try_from(len).ok()?)?;
+            Some((Some(std::str::from_utf8(name).ok()?), rest))
+        }
+    }
+}
+
+fn decode_quota(rest: &[u8]) -> Option<Quota> {
+    let (limits, _) = rest.as_chunks();
+    let [produce_bytes, fetch_bytes, requests] =
+        limits.first_chunk()?.map(|limit| Some(u64::from_le_bytes(limit)).filter(|limit| *limit != NO_LIMIT));
+    Some(Quota { produce_bytes, fetch_bytes, requests })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn entries() -> impl Strategy<Value = Entry> {
+        let name = || proptest::option::of(".{1,9}");
+        let entity = (0..4, name(), name(), proptest::option::of("[a-z]{1,9}"));
+        let entity = entity.prop_map(|(kind, who, client, topic)| {
+            let who = who.map(|name: String| Principal::user(&name));
+            match kind {
+                0 => QuotaEntity::Principal(who),
+                1 => QuotaEntity::Client(client),
+                2 => QuotaEntity::PrincipalClient(who, client),
+                _ => QuotaEntity::Topic(topic.map(|name| TopicName::new(&name).expect("a good name"))),
+            }
+        });
+        let limit = || proptest::option::of(0..u64::MAX);
+        let quota = (limit(), limit(), limit());
+        let quota =
+            quota.prop_map(|(produce_bytes, fetch_bytes, requests)| Quota { produce_bytes, fetch_bytes, requests });
+        (entity, proptest::option::of(quota)).prop_map(|(entity, quota)| Entry { entity, quota })
+    }
+
+    proptest! {
+        #[test]
+        fn what_was_noted_is_read_back(entry in entries()) {
+            let Change { key, value } = entry.encode();
+            prop_assert_eq!(Entry::decode(&key, value.as_deref()), Ok(entry));
+        }
+
+        #[test]
+        fn any_bytes_are_an_entry_or_a_refusal(
+            entry in entries(),
+            bytes in proptest::collection::vec(any::<u8>(), 0..40),
+            at in 0_usize..40,
+        ) {
+            let mut key = entry.encode().key;
+            key.splice(at.min(key.len()).., bytes.iter().copied());
+            let _ = Entry::decode(&key, Some(&[&[1, 0], &bytes[..]].concat()));
+        }
+    }
+
+    #[test]
+    fn entries_have_the_bytes_that_the_format_says() {
+        // F-25, written down by hand.
+        let entity = QuotaEntity::PrincipalClient(Some(Principal::user("a")), None);
+        let quota = Quota { produce_bytes: Some(258), fetch_bytes: None, requests: Some(0) };
+        let key = [&[1, 0, 3, 6, 0, 0, 0][..], b"User:a", &[0xff; 4]].concat();
+        let value = [&[1, 0, 2, 1, 0, 0, 0, 0, 0, 0][..], &[0xff; 8], &[0; 8]].concat();
+        assert_eq!(Entry { entity, quota: Some(quota) }.encode(), Change { key, value: Some(value) });
+    }
+
+    #[test]
+    fn a_later_version_is_told_from_damage() {
+        let key = Entry { entity: QuotaEntity::Topic(None), quota: None }.encode().key;
+        assert_eq!(Entry::decode(&[2, 0], None), Err(Strange::Version { found: 2, supported: 1 }));
+        assert_eq!(Entry::decode(&key, Some(&[2, 0])), Err(Strange::Version { found: 2, supported: 1 }));
+        assert_eq!(Entry::decode(&key, Some(&[1, 0, 7])), Err(MALFORMED));
+        assert_eq!(Entry::decode(&[&key[..], &[0]].concat(), None), Err(MALFORMED));
+    }
+}

@@ -1,0 +1,262 @@
+//! Checks a data directory as a whole: do its top-level files exist, and do they belong together?
+//!
+//! The broker, `headwater verify` and backups all call [`check`], so they agree. Nothing here writes, and a broker may be
+//! running meanwhile. Files inside a partition's directory are checked by `storage::recovery`.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::broker::partition::producer_state::ids::{self, NEXT_ID_MARKER, PRODUCERS};
+use crate::broker::topic::handle::{CLUSTER, IDENTITY};
+use crate::broker::topic::metadata::{META, Meta, proves_meta_existed};
+use crate::common::error::{Error, Result};
+use crate::common::types::{Offset, TopicId};
+use crate::platform::fs::Fs;
+use crate::storage::control_file::{Control, Owner};
+use crate::storage::file_name::{FileName, partition_dir};
+use crate::storage::segment::Header;
+
+/// The file that is locked for as long as a broker has the directory (F-2).
+pub(crate) const LOCK: &str = "LOCK";
+/// The directory of all partitions (F-4).
+pub(crate) const TOPICS: &str = "topics";
+/// The file that exists in a backup until everything else in it is durable.
+pub(crate) const BACKUP_UNFINISHED: &str = "backup-unfinished";
+
+/// Names that file systems, operating systems and version control put into a directory that its user considers empty.
+const SYSTEM_NAMES: [&str; 18] = [
+    "lost+found",
+    "aquota.user",
+    "aquota.group",
+    ".snapshot",
+    ".snapshots",
+    ".zfs",
+    ".DS_Store",
+    ".fseventsd",
+    ".Spotlight-V100",
+    ".TemporaryItems",
+    ".Trashes",
+    ".Trash",
+    "System Volume Information",
+    "$RECYCLE.BIN",
+    "Thumbs.db",
+    "desktop.ini",
+    ".keep",
+    ".gitkeep",
+];
+
+/// How far the next producer id may be ahead of its marker, whose rename is not synced. Every directory begins at a
+/// random id below 2^61, so the file of another directory is further away.
+const MARKER_LAG_MAX: i64 = 1 << 32;
+
+/// Returns whether a directory with this entry still counts as empty.
+pub(crate) fn is_system_name(name: &str) -> bool {
+    SYSTEM_NAMES.contains(&name) || name.starts_with(".Trash-")
+}
+
+/// Returns whether this entry shows that a broker has used the directory.
+pub(crate) fn is_broker_name(name: &str) -> bool {
+    [LOCK, META, TOPICS, BACKUP_UNFINISHED].contains(&name) || proves_meta_existed(name)
+}
+
+/// Lists a directory, or returns `None` if it does not exist.
+pub(crate) fn list(fs: &dyn Fs, dir: &Path) -> Result<Option<Vec<String>>> {
+    match fs.list(dir) {
+        Ok(names) => Ok(Some(names)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::NotADirectory => Err(refuse(dir, "it is a file")),
+        Err(error) => Err(Error::io("list", dir, error)),
+    }
+}
+
+/// Refuses a directory that belongs to another program. One that does not exist is fine.
+pub(crate) fn check_not_foreign(fs: &dyn Fs, dir: &Path) -> Result<()> {
+    let names = list(fs, dir)?.unwrap_or_default();
+    match names.iter().find(|name| !is_system_name(name)) {
+        Some(foreign) if !names.iter().any(|name| is_broker_name(name)) => {
+            Err(refuse(dir, format!("it holds {foreign:?}")))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Refuses a directory that no broker has used.
+pub(crate) fn check_used(fs: &dyn Fs, dir: &Path) -> Result<()> {
+    match list(fs, dir)? {
+        None => Err(refuse(dir, "there is no such directory")),
+        Some(names) if names.iter().any(|name| is_broker_name(name)) => Ok(()),
+        Some(_) => Err(refuse(dir, "it holds no topics")),
+    }
+}
+
+/// Checks the top-level files against each other and returns the topic list.
+///
+/// # Errors
+/// [`Error::NotADataDirectory`] names the file and the remedy; [`Error::UnsupportedVersion`], [`Error::Io`].
+pub(crate) fn check(fs: &Arc<dyn Fs>, dir: &Path) -> Result<Meta> {
+    // The listings come before `meta` is read: what a running broker creates in between is then listed in `meta`.
+    let names = list(&**fs, dir)?.unwrap_or_default();
+    if names.iter().any(|name| name == BACKUP_UNFINISHED) {
+        return Err(refuse(dir, "it is a backup that was not finished; delete it and make the backup again"));
+    }
+    let partitions = partitions(&**fs, dir)?;
+    let meta = Meta::open(Arc::clone(fs), dir.into())?;
+    if !meta.has_file() && seeded_bug!("missing_meta_ignored") {
+        return Ok(meta);
+    }
+    let is_node = check_identity(&**fs, dir)?;
+    let unlisted = unlisted(&**fs, dir, Some(&meta), partitions.as_deref().unwrap_or_default(), is_node)?;
+    let salvage = "`headwater dump` can still read the records";
+    if !meta.has_file() && (!unlisted.is_empty() || names.iter().any(|name| proves_meta_existed(name))) {
+        return Err(refuse(
+            dir,
+            format!("`{META}`, the list of its topics, is missing; restore it from a backup; {salvage}"),
+        ));
+    }
+    if let Some(Owner { topic, partition }) = unlisted.first() {
+        let reason = format!(
+            "`{META}` is outdated or from another directory: it does not list {TOPICS}/{topic}-{partition}, which holds \
+             records; restore the right `{META}`, or move the {} unlisted partition(s) elsewhere; {salvage}",
+            unlisted.len()
+        );
+        return Err(refuse(dir, reason));
+    }
+    // A node fetches missing partitions from the other nodes.
+    if partitions.is_none() && !is_node && !meta.topics().is_empty() {
+        let reason = format!(
+            "`{TOPICS}/` is missing although `{META}` lists topics; mount it or restore it from a backup; to go on \
+             without their records, create it empty and skip damage"
+        );
+        return Err(refuse(dir, reason));
+    }
+    match check_producers(&**fs, dir, &names) {
+        // F-18: this version is refused when a producer needs the file.
+        Ok(()) | Err(Error::UnsupportedVersion { .. }) => Ok(meta),
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns the partitions that have a directory, in order, or `None` if `topics/` does not exist.
+pub(crate) fn partitions(fs: &dyn Fs, dir: &Path) -> Result<Option<Vec<Owner>>> {
+    let parse = |name: &String| {
+        let (topic, partition) = name.split_once('-')?;
+        let (topic, partition) = (TopicId(u128::from_str_radix(topic, 16).ok()?), partition.parse().ok()?);
+        (*name == format!("{topic}-{partition}")).then_some(Owner { topic, partition })
+    };
+    Ok(list(fs, &dir.join(TOPICS))?.map(|names| {
+        let mut owners: Vec<Owner> = names.iter().filter_map(parse).collect();
+        owners.sort_unstable_by_key(|owner| (owner.topic, owner.partition));
+        owners
+    }))
+}
+
+/// Returns those of `partitions` that have had records although `meta` does not list them.
+///
+/// A partition is listed durably before its first append. So an interrupted creation leaves only empty directories.
+pub(crate) fn unlisted(
+    fs: &dyn Fs,
+    dir: &Path,
+    meta: Option<&Meta>,
+    partitions: &[Owner],
+    is_node: bool,
+) -> Result<Vec<Owner>> {
+    let (counts, deleted) = meta.map(|meta| (meta.partition_counts(), meta.deleted())).unwrap_or_default();
+    // A node that replays its Raft log may list fewer partitions of a topic than it has had.
+    let is_listed = |owner: &Owner| counts.get(&owner.topic).is_some_and(|count| is_node || owner.partition < *count);
+    let mut unlisted = Vec::new();
+    for owner in partitions.iter().filter(|owner| !is_listed(owner) && !deleted.contains(&owner.topic)) {
+        let dir = partition_dir(&dir.join(TOPICS), owner.topic, owner.partition);
+        let is_segment =
+            |name: &String| matches!(FileName::parse(name), Some(FileName::Segment(_) | FileName::Swap(_)));
+        if list(fs, &dir)?.unwrap_or_default().iter().any(is_segment)
+            || Control::read(fs, &dir, *owner)?.is_some_and(|control| control.recovery_point.offset > 0)
+        {
+            unlisted.push(*owner);
+        }
+    }
+    Ok(unlisted)
+}
+
+/// Returns the segments in a partition's directory by base offset, as recovery would leave them: a finished `.swap`
+/// replaces the segments that it covers (F-22).
+pub(crate) fn segments(fs: &dyn Fs, dir: &Path, owner: Owner) -> Result<BTreeMap<Offset, PathBuf>> {
+    let (mut segments, mut swaps) = (BTreeMap::new(), BTreeMap::new());
+    for name in list(fs, dir)?.unwrap_or_default().iter().filter_map(|name| FileName::parse(name)) {
+        match name {
+            FileName::Segment(base) => drop(segments.insert(base, name.path(dir))),
+            FileName::Swap(base) => drop(swaps.insert(base, name.path(dir))),
+            _ => {}
+        }
+    }
+    for (base, path) in swaps {
+        match fs.open_read(&path).and_then(|file| Header::read(&*file, base, owner)) {
+            Ok(Ok(Header { compacted: Some(compacted), .. })) => {
+                segments.retain(|other, _| !(base..compacted.end_offset).contains(other));
+                segments.insert(base, path);
+            }
+            Ok(_) => _ = segments.entry(base).or_insert(path),
+            // A running broker has just renamed it.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                _ = segments.insert(base, FileName::Segment(base).path(dir))
+            }
+            Err(error) => return Err(Error::io("read", &path, error)),
+        }
+    }
+    Ok(segments)
+}
+
+/// Returns whether the directory belongs to a cluster node, and refuses Raft state without an identity (F-27).
+fn check_identity(fs: &dyn Fs, dir: &Path) -> Result<bool> {
+    let names = list(fs, &dir.join(CLUSTER))?.unwrap_or_default();
+    let is_node = names.iter().any(|name| name == IDENTITY);
+    if !is_node && names.iter().any(|name| name == "log" || name.starts_with("shard-")) {
+        let reason = format!(
+            "it belongs to a cluster node, but `{CLUSTER}/{IDENTITY}` is missing; start the node with an empty \
+             directory, and it copies the data from the other nodes"
+        );
+        return Err(refuse(dir, reason));
+    }
+    Ok(is_node)
+}
+
+/// Refuses a `producers` file that is corrupt, missing, outdated or foreign (F-19).
+///
+/// With an outdated file the broker would give out producer ids again, and drop new records as duplicates. Without the
+/// file, named producers would get new ids and store their records a second time.
+fn check_producers(fs: &dyn Fs, dir: &Path, names: &[String]) -> Result<()> {
+    let next = ids::read_file(fs, dir)?.map(|table| table.next);
+    let marked = names.iter().filter_map(|name| name.strip_prefix(NEXT_ID_MARKER)?.parse::<i64>().ok()).max();
+    let Some(marked) = marked else { return Ok(()) };
+    let state = match next {
+        Some(next) if (0..MARKER_LAG_MAX).contains(&next.saturating_sub(marked)) => return Ok(()),
+        Some(_) => "outdated or from another directory",
+        None => "missing",
+    };
+    let reason = format!(
+        "`{PRODUCERS}`, the list of producer ids, is {state}; restore the current one, or delete `{PRODUCERS}` and \
+         `{NEXT_ID_MARKER}{marked}` and accept that named producers may store records twice"
+    );
+    Err(refuse(dir, reason))
+}
+
+/// Makes the names of `dir`, of what is in it and of all above it durable. All above, since an earlier open may have
+/// made any of them and failed before it came to this.
+pub(crate) fn sync_names(fs: &dyn Fs, dir: &Path) -> Result<()> {
+    let sync = |path: &Path| fs.sync_dir(path).map_err(|e| Error::io("sync", path, e));
+    sync(dir)?;
+    for (distance, above) in dir.ancestors().skip(1).enumerate() {
+        let above = if above.as_os_str().is_empty() { Path::new(".") } else { above };
+        match sync(above) {
+            // One that we may not open was not made by us, and its parent holds its name.
+            Err(Error::Io { source, .. }) if distance > 0 && source.kind() == io::ErrorKind::PermissionDenied => {}
+            synced => synced?,
+        }
+    }
+    Ok(())
+}
+
+fn refuse(dir: &Path, reason: impl Into<String>) -> Error {
+    Error::NotADataDirectory { path: dir.into(), reason: reason.into() }
+}

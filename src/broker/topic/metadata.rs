@@ -1,0 +1,436 @@
+//! The file that remembers a broker's topics: which there are, under which ids and settings, and which were deleted.
+//!
+//! `meta` is text, one topic a line, rewritten as a whole under another name and then renamed: whoever opens the
+//! directory sees the old list or the new one (F-3).
+//!
+//! Two kinds of empty files go with it. `initialized` shows that `meta` has existed, so that its loss is noticed. A
+//! tombstone, `deleted-<topic id>`, deletes a topic when the disk is too full to rewrite `meta`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::common::config::TopicConfig;
+use crate::common::error::{Error, Result};
+use crate::common::types::{PartitionId, TopicId, TopicName};
+use crate::platform::fs::Fs;
+use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::{AtomicU64, Ordering};
+use crate::ring::Notify;
+
+/// The file (F-3).
+pub(crate) const META: &str = "meta";
+const META_NEW: &str = "meta.new";
+/// The empty file that is created once `meta` is durable.
+pub(crate) const INITIALIZED: &str = "initialized";
+/// The prefix of an empty file that overrules the line of one topic; the topic's id follows.
+const TOMBSTONE: &str = "deleted-";
+const FIRST_LINE: &str = "headwater meta "; // F-3: followed by the version
+const VERSION: u32 = 2; // F-18
+/// The settings that version 1 knew; it has no deleted topics.
+const VERSION_1: u32 = 1;
+
+/// The list of a broker's topics, and its file.
+#[derive(Debug)]
+pub(crate) struct Meta {
+    fs: Arc<dyn Fs>,
+    dir: PathBuf,
+    /// Guards the list and the file, also while it is written; nothing else is taken under it.
+    list: Mutex<List>,
+    has_file: bool,
+    version: AtomicU64,
+    changed: Notify,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+struct List {
+    /// What clients of other processes call the whole; none of them has asked where there is none.
+    cluster: Option<u128>,
+    topics: BTreeMap<TopicName, Entry>,
+    /// Topics whose directories may still be there.
+    deleted: BTreeSet<TopicId>,
+    /// Deleted topics that have a tombstone, because the file may still list them.
+    tombstones: BTreeSet<TopicId>,
+    /// Whether the file `initialized` exists.
+    is_initialized: bool,
+}
+
+/// Returns whether this entry of a data directory is only ever created after `meta`.
+pub(crate) fn proves_meta_existed(name: &str) -> bool {
+    name == INITIALIZED || parse_tombstone(name).is_some()
+}
+
+fn parse_tombstone(name: &str) -> Option<TopicId> {
+    let id = name.strip_prefix(TOMBSTONE).filter(|id| id.len() == 32)?;
+    u128::from_str_radix(id, 16).ok().map(TopicId)
+}
+
+/// A topic that is listed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Entry {
+    pub(crate) id: TopicId,
+    pub(crate) config: Arc<TopicConfig>,
+}
+
+/// What became of a deletion that was begun.
+#[derive(Debug)]
+pub(crate) enum Deletion {
+    /// The topic is not listed any more, durably.
+    Done,
+    /// Neither the new list nor the old one is known to be on the disk. It is the next open that finds out; until then
+    /// the topic is to take nothing that could be lost.
+    Unknown(Error),
+}
+
+/// Why the list could not be written.
+#[derive(Debug)]
+pub(crate) struct Unwritten {
+    pub(crate) error: Error,
+    /// The file is as it was. Otherwise it is the next open that finds out.
+    pub(crate) is_unchanged: bool,
+}
+
+impl Meta {
+    /// Reads the list of a directory.
+    ///
+    /// # Errors
+    /// [`Error::UnsupportedVersion`], [`Error::NotADataDirectory`] for a list that makes no sense, [`Error::Io`].
+    pub(crate) fn open(fs: Arc<dyn Fs>, dir: PathBuf) -> Result<Self> {
+        let path = dir.join(META);
+        // Tombstones first: a running broker removes one only after it has rewritten the file.
+        let names = fs.list(&dir).map_err(|e| Error::io("list", &dir, e))?;
+        let (mut list, has_file) = match fs.read(&path) {
+            Ok(text) => (parse(&path, &text)?, true),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => (List::default(), false),
+            Err(error) => return Err(Error::io("read", &path, error)),
+        };
+        list.is_initialized = names.iter().any(|name| name == INITIALIZED);
+        list.tombstones = names.iter().filter_map(|name| parse_tombstone(name)).collect();
+        list.topics.retain(|_, entry| !list.tombstones.contains(&entry.id));
+        list.deleted.extend(&list.tombstones);
+        Ok(Self { fs, dir, list: Mutex::new(list), has_file, version: AtomicU64::new(0), changed: Notify::new() })
+    }
+
+    /// Returns whether the file existed when the list was opened.
+    pub(crate) fn has_file(&self) -> bool {
+        self.has_file
+    }
+
+    /// Returns the number of partitions of each topic.
+    pub(crate) fn partition_counts(&self) -> BTreeMap<TopicId, PartitionId> {
+        self.list.lock().topics.values().map(|entry| (entry.id, entry.config.partitions)).collect()
+    }
+
+    /// Returns the text of a `meta` file that lists only the topics for which `keep` is true.
+    pub(crate) fn print_only(&self, keep: impl Fn(TopicId) -> bool) -> String {
+        let mut list = self.list.lock().clone();
+        list.topics.retain(|_, entry| keep(entry.id));
+        list.deleted.clear();
+        print(&list)
+    }
+
+    /// A number that is another one whenever a topic was made, deleted or altered since.
+    pub(crate) fn version(&self) -> u64 {
+        // Acquire: pairs with the Release in `tell`; the list was changed before it.
+        self.version.load(Ordering::Acquire)
+    }
+
+    /// News whenever the [version](Self::version) has changed.
+    pub(crate) fn changed(&self) -> &Notify {
+        &self.changed
+    }
+
+    /// Called when the change can be seen, with no lock held: a waker is a stranger's code.
+    pub(crate) fn tell(&self) {
+        // Release: pairs with the Acquire in `version`.
+        self.version.fetch_add(1, Ordering::Release);
+        self.changed.notify_all();
+    }
+
+    /// All topics, in the order of their names.
+    pub(crate) fn topics(&self) -> Vec<(TopicName, Entry)> {
+        self.list.lock().topics.iter().map(|(name, entry)| (name.clone(), entry.clone())).collect()
+    }
+
+    /// How many topics people have made: the broker's own do not count.
+    pub(crate) fn count(&self) -> usize {
+        self.list.lock().topics.keys().filter(|name| !name.is_internal()).count()
+    }
+
+    /// A topic by name.
+    pub(crate) fn find(&self, name: &TopicName) -> Option<Entry> {
+        self.list.lock().topics.get(name).cloned()
+    }
+
+    /// The name of the topic with this id.
+    #[cfg(feature = "network")]
+    pub(crate) fn name_of(&self, id: TopicId) -> Option<TopicName> {
+        let list = self.list.lock();
+        list.topics.iter().find(|(_, entry)| entry.id == id).map(|(name, _)| name.clone())
+    }
+
+    /// Whether a topic is one of the broker's own.
+    #[cfg(feature = "network")]
+    pub(crate) fn is_own(&self, id: TopicId) -> bool {
+        let first = TopicName::new("__").expect("it keeps the grammar of names");
+        let list = self.list.lock();
+        let mut own = list.topics.range(first..).take_while(|(name, _)| name.is_internal());
+        own.any(|(_, entry)| entry.id == id)
+    }
+
+    /// Lists what other hosts do, of which nothing is here. The file does not say so.
+    #[cfg(feature = "network")]
+    pub(crate) fn mirror(&self, topics: BTreeMap<TopicName, Entry>) {
+        self.list.lock().topics = topics;
+    }
+
+    /// Lists a new topic, durably. Its directories are there.
+    pub(crate) fn add(&self, name: &TopicName, entry: Entry) -> Result<(), Unwritten> {
+        let mut list = self.list.lock();
+        list.topics.insert(name.clone(), entry);
+        let Err(unwritten) = self.write(&mut list) else { return Ok(()) };
+        list.topics.remove(name);
+        let is_unchanged = unwritten.is_unchanged || self.write(&mut list).is_ok();
+        Err(Unwritten { is_unchanged, ..unwritten })
+    }
+
+    /// What there is of a topic that is not listed is to go, with that of deleted ones.
+    pub(crate) fn disown(&self, id: TopicId) {
+        self.list.lock().deleted.insert(id);
+    }
+
+    /// The cluster's id: the same for as long as the directory lasts, noted durably when it is first asked for.
+    ///
+    /// # Errors
+    /// [`Error::Io`], [`Error::StorageFull`]: there is none yet.
+    #[cfg(feature = "network")]
+    pub(crate) fn cluster_id(&self) -> Result<u128> {
+        let mut list = self.list.lock();
+        if let Some(id) = list.cluster {
+            return Ok(id);
+        }
+        let id = (u128::from(self.fs.random()) << 64) | u128::from(self.fs.random());
+        list.cluster = Some(id);
+        self.write(&mut list).map_err(|unwritten| {
+            list.cluster = None;
+            unwritten.error
+        })?;
+        Ok(id)
+    }
+
+    /// Gives a topic other settings, durably.
+    ///
+    /// # Errors
+    /// [`Error::TopicDeleted`]; [`Error::Io`], [`Error::StorageFull`]: it has its old settings, but for the next open,
+    /// which may find the new ones where the last step failed.
+    pub(crate) fn change(&self, name: &TopicName, entry: Entry) -> Result<()> {
+        let mut list = self.list.lock();
+        let is_there = |before: &&mut Entry| before.id == entry.id;
+        let deleted = || Error::TopicDeleted { topic: name.to_string() };
+        let before = list.topics.get_mut(name).filter(is_there).ok_or_else(deleted)?;
+        let before = std::mem::replace(before, entry);
+        self.write(&mut list).map_err(|unwritten| {
+            list.topics.insert(name.clone(), before);
+            unwritten.error
+        })
+    }
+
+    /// Takes a topic off the list, durably, and notes that its directories are to go. Needs no free space.
+    ///
+    /// # Errors
+    /// [`Error::UnknownTopic`], [`Error::Io`], [`Error::StorageFull`]: the topic is there as it was.
+    pub(crate) fn delete(&self, name: &TopicName) -> Result<(TopicId, Deletion)> {
+        let mut list = self.list.lock();
+        let entry = list.topics.remove(name).ok_or_else(|| Error::UnknownTopic { topic: name.to_string() })?;
+        let id = entry.id;
+        list.deleted.insert(id);
+        let Err(unwritten) = self.write(&mut list) else { return Ok((id, Deletion::Done)) };
+        if unwritten.error.is_full() && self.create_tombstone(&mut list, id).is_ok() {
+            let synced = self.fs.sync_dir(&self.dir).map_err(|e| Error::io("sync", &self.dir, e));
+            return Ok((id, synced.map_or_else(Deletion::Unknown, |()| Deletion::Done)));
+        }
+        let new = list.clone();
+        list.deleted.remove(&id);
+        list.topics.insert(name.clone(), entry);
+        // With the new list perhaps on the disk nothing may be acked on the strength of the old one.
+        if unwritten.is_unchanged || self.write(&mut list).is_ok() {
+            return Err(unwritten.error);
+        }
+        *list = new;
+        Ok((id, Deletion::Unknown(unwritten.error)))
+    }
+
+    fn create_tombstone(&self, list: &mut List, id: TopicId) -> io::Result<()> {
+        let path = self.tombstone(id);
+        if self.fs.create(&path).is_err() {
+            // Even an empty file needs an inode, and on XFS free blocks too. A rename needs neither.
+            self.fs.rename(&self.dir.join(INITIALIZED), &path)?;
+            list.is_initialized = false;
+        }
+        list.tombstones.insert(id);
+        Ok(())
+    }
+
+    fn tombstone(&self, id: TopicId) -> PathBuf {
+        self.dir.join(format!("{TOMBSTONE}{id}"))
+    }
+
+    /// Topics that were deleted and may have left something.
+    pub(crate) fn deleted(&self) -> BTreeSet<TopicId> {
+        self.list.lock().deleted.clone()
+    }
+
+    /// Nothing of a deleted topic is left. The file says so when it is next written.
+    pub(crate) fn forget(&self, id: TopicId) {
+        let mut list = self.list.lock();
+        list.deleted.remove(&id);
+        if list.tombstones.contains(&id) {
+            // There may be space now. If not, the tombstone stays until the next write.
+            let _ = self.write(&mut list);
+        }
+    }
+
+    fn write(&self, list: &mut List) -> Result<(), Unwritten> {
+        let (path, new) = (self.dir.join(META), self.dir.join(META_NEW));
+        let prepare = || -> io::Result<()> {
+            match self.fs.remove(&new) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+            let file = self.fs.create(&new)?;
+            file.write_at(print(list).as_bytes(), 0)?;
+            file.sync_data()
+        };
+        let put_in_place = || -> io::Result<()> {
+            self.fs.rename(&new, &path)?;
+            self.fs.sync_dir(&self.dir)
+        };
+        let unwritten = |is_unchanged| {
+            let path = path.clone();
+            move |e| Unwritten { error: Error::io("write", &path, e), is_unchanged }
+        };
+        prepare().map_err(unwritten(true))?;
+        put_in_place().map_err(unwritten(false))?;
+        self.update_markers(list);
+        Ok(())
+    }
+
+    /// Creates `initialized` and removes the tombstones, after a durable write. The next write repeats what fails.
+    fn update_markers(&self, list: &mut List) {
+        let initialized = self.dir.join(INITIALIZED);
+        for id in list.tombstones.clone() {
+            if self.fs.rename(&self.tombstone(id), &initialized).is_ok() {
+                list.tombstones.remove(&id);
+                list.is_initialized = true;
+            }
+        }
+        list.is_initialized = list.is_initialized || self.fs.create(&initialized).is_ok();
+    }
+}
+
+/// F-3: first line, one for the cluster if it has an id, one line a topic, one for each that was deleted, last line the CRC-32 of all before it.
+fn print(list: &List) -> String {
+    let mut text = format!("{FIRST_LINE}{VERSION}\n");
+    if let Some(id) = list.cluster {
+        text += &format!("cluster id={id:032x}\n");
+    }
+    for (name, Entry { id, config }) in &list.topics {
+        text += &format!("topic {name} id={id}");
+        for (setting, value) in config.entries() {
+            text += &format!(" {setting}={value}");
+        }
+        text.push('\n');
+    }
+    for id in &list.deleted {
+        text += &format!("deleted id={id}\n");
+    }
+    let crc = crc32fast::hash(text.as_bytes());
+    text + &format!("crc32 {crc:08x}\n")
+}
+
+fn parse(path: &Path, bytes: &[u8]) -> Result<List> {
+    let no_meta = |reason: &str| Error::NotADataDirectory {
+        path: path.parent().map(PathBuf::from).unwrap_or_default(),
+        reason: format!("`{META}` {reason}"),
+    };
+    let text = std::str::from_utf8(bytes).map_err(|_| no_meta("is not text"))?;
+    let version = text.lines().next().and_then(|line| line.strip_prefix(FIRST_LINE));
+    let version = version.ok_or_else(|| no_meta("does not begin as it should"))?;
+    match version.parse::<u32>() {
+        Ok(VERSION_1 | VERSION) => {}
+        Ok(found) => return Err(Error::UnsupportedVersion { path: path.into(), found, supported: VERSION }),
+        Err(_) => return Err(no_meta("has no version")),
+    }
+    let end = text.strip_suffix('\n').and_then(|text| text.rfind('\n')).map_or(0, |end| end + 1);
+    let (body, last) = text.split_at(end);
+    if last != format!("crc32 {:08x}\n", crc32fast::hash(body.as_bytes())) {
+        return Err(no_meta("is damaged: its checksum does not hold; restore it from a copy"));
+    }
+    let mut list = List::default();
+    for line in body.lines().skip(1) {
+        parse_line(line, &mut list).ok_or_else(|| no_meta("names a topic in a way that is not understood"))?;
+    }
+    Ok(list)
+}
+
+fn parse_line(line: &str, list: &mut List) -> Option<()> {
+    let id = |word: &str| u128::from_str_radix(word.strip_prefix("id=")?, 16).ok().map(TopicId);
+    if let Some(deleted) = line.strip_prefix("deleted ") {
+        list.deleted.insert(id(deleted)?);
+        return Some(());
+    }
+    if let Some(cluster) = line.strip_prefix("cluster ") {
+        list.cluster = Some(id(cluster)?.0);
+        return Some(());
+    }
+    let mut words = line.strip_prefix("topic ")?.split(' ');
+    let name = TopicName::new(words.next()?).ok()?;
+    let id = id(words.next()?)?;
+    let mut config = TopicConfig::default();
+    for word in words {
+        let (setting, value) = word.split_once('=')?;
+        config.set(setting, value).ok()?;
+    }
+    config.check().ok()?;
+    list.topics.insert(name, Entry { id, config: Arc::new(config) });
+    Some(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sample() -> List {
+        let entry = |id, partitions| {
+            let config = Arc::new(TopicConfig { partitions, ..TopicConfig::default() });
+            Entry { id: TopicId(id), config }
+        };
+        let name = |name| TopicName::new(name).expect("a name");
+        List {
+            cluster: Some(9),
+            topics: [(name("a"), entry(1, 1)), (name("b.c"), entry(u128::MAX, 12))].into(),
+            deleted: [TopicId(7)].into(),
+            ..List::default()
+        }
+    }
+
+    #[test]
+    fn the_list_is_read_back_as_it_was_written() {
+        let text = print(&sample());
+        assert_eq!(parse(Path::new("d/meta"), text.as_bytes()).expect("as written"), sample());
+    }
+
+    #[test]
+    fn no_changed_byte_of_the_list_goes_unnoticed() {
+        let text = print(&sample());
+        for at in 0..text.len() {
+            let mut bytes = text.clone().into_bytes();
+            bytes[at] ^= 1;
+            parse(Path::new("d/meta"), &bytes).expect_err("a byte was changed");
+        }
+        let later = text.replacen("meta 2", "meta 3", 1);
+        let refusal = parse(Path::new("d/meta"), later.as_bytes()).expect_err("version 3");
+        assert!(matches!(refusal, Error::UnsupportedVersion { found: 3, .. }), "{refusal}");
+    }
+}

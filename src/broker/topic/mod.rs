@@ -1,0 +1,8 @@
+//! Topics: their stored metadata, the registry of open topics, background maintenance and the public handle.
+
+pub(crate) mod metadata;
+pub(crate) mod maintenance;
+pub(crate) mod handle;
+pub(crate) mod data_dir;
+pub(crate) mod registry;
+pub(crate) mod builder;

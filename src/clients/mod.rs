@@ -1,0 +1,8 @@
+//! In-process clients: producers, consumers, typed topics, work queues, group administration and offline inspection.
+
+pub mod inspect;
+pub(crate) mod producer;
+pub(crate) mod consumer;
+pub(crate) mod typed;
+pub(crate) mod queue;
+pub(crate) mod admin;

@@ -1,0 +1,205 @@
+//! Dead letters: copies of the jobs that were given up, with what is known of them, and the way back.
+
+use std::sync::Arc;
+
+use crate::broker::topic::handle::Topic;
+use crate::broker::topic::registry::Registry;
+use crate::clients::producer::Producer;
+use crate::clients::queue::reader::{Located, Read, Reader};
+use crate::clients::queue::state_machine::Reason;
+use crate::clients::queue::state_record::{Key, Note};
+use crate::clients::queue::state_store::{RowId, Table};
+use crate::common::config::{Acks, SEGMENT_BYTES_MAX, TopicConfig, Want};
+use crate::common::error::{Error, Result};
+use crate::common::record::{Header, Record, RecordView};
+use crate::common::types::{PartitionId, TopicName, TopicPartition};
+use crate::platform::sync::plain::Mutex;
+
+/// Which queue gave it up.
+const QUEUE: &str = "headwater.dead.queue";
+const TOPIC: &str = "headwater.dead.topic";
+const PARTITION: &str = "headwater.dead.partition";
+const OFFSET: &str = "headwater.dead.offset";
+const TIMESTAMP: &str = "headwater.dead.timestamp";
+const DELIVERIES: &str = "headwater.dead.deliveries";
+const REASON: &str = "headwater.dead.reason";
+/// What all of them begin with.
+const PREFIX: &str = "headwater.dead.";
+
+/// Dead letters that go back in one append.
+const BACK_AT_ONCE: usize = 256;
+
+/// What a dead letter's headers may add to a record, in bytes.
+const LETTER_HEADERS: u32 = 2 << 10;
+
+/// A queue's dead letters.
+pub(crate) struct DeadLetters {
+    registry: Arc<Registry>,
+    name: TopicName,
+    queue: String,
+    /// The topics that jobs come from, and letters go back to.
+    sources: Vec<Topic>,
+    table: Arc<Table>,
+    /// Guards only itself, also while the topic is opened.
+    opened: Mutex<Arc<Opened>>,
+    /// One at a time sends them back. The journal's table and the pens are taken while it is held.
+    redriving: Mutex<()>,
+}
+
+/// Their topic as it is now.
+struct Opened {
+    topic: Topic,
+    producer: Producer,
+    /// By partition: how far they were sent back.
+    redriven: Vec<RowId>,
+}
+
+/// A job that is given up.
+pub(crate) struct Letter<'a> {
+    pub(crate) from: &'a TopicPartition,
+    pub(crate) record: &'a Located,
+    pub(crate) deliveries: u32,
+    pub(crate) reason: Reason,
+}
+
+impl DeadLetters {
+    /// Opens their topic, or makes it.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] if it takes less than the sources do; why it cannot be opened.
+    pub(crate) fn open(
+        registry: &Arc<Registry>,
+        name: TopicName,
+        queue: &str,
+        sources: Vec<Topic>,
+        table: Arc<Table>,
+    ) -> Result<Self> {
+        let opened = Mutex::new(Arc::new(Opened::new(registry, &name, queue, &sources, &table)?));
+        let (registry, queue, redriving) = (Arc::clone(registry), queue.into(), Mutex::new(()));
+        Ok(Self { registry, name, queue, sources, table, opened, redriving })
+    }
+
+    /// The topic, and the one that takes its place if it was deleted: else its jobs would wait for ever.
+    fn opened(&self) -> Result<Arc<Opened>> {
+        let mut opened = self.opened.lock();
+        if matches!(opened.topic.check_open(), Err(Error::TopicDeleted { .. })) {
+            *opened = Arc::new(Opened::new(&self.registry, &self.name, &self.queue, &self.sources, &self.table)?);
+        }
+        Ok(Arc::clone(&opened))
+    }
+
+    /// Copies a job into the topic, and waits until the copy is on the disk. It has the time of now, so that it is kept
+    /// for as long as the topic keeps anything.
+    pub(crate) fn send(&self, letter: &Letter<'_>) -> Result<()> {
+        let Letter { from, record, deliveries, reason } = letter;
+        let opened = self.opened()?;
+        let view = record.view();
+        let texts = [
+            (TOPIC, from.topic.to_string()),
+            (PARTITION, from.partition.to_string()),
+            (OFFSET, view.offset().to_string()),
+            (TIMESTAMP, view.timestamp().0.to_string()),
+            (DELIVERIES, deliveries.to_string()),
+        ];
+        let mut copy = copy_of(&view);
+        copy.headers.push(Header { name: QUEUE, value: Some(self.queue.as_bytes()) });
+        copy.headers.extend(texts.iter().map(|(name, text)| Header { name, value: Some(text.as_bytes()) }));
+        copy.headers.push(Header { name: REASON, value: Some(reason.as_str().as_bytes()) });
+        copy.partition = Some(from.partition % opened.topic.partition_count());
+        opened.producer.clone().send(copy).map_err(Error::from)?;
+        Ok(())
+    }
+
+    /// Sends this queue's letters back to where they came from, oldest first, `max` at most; how many that were.
+    ///
+    /// First they are on the disk there, then it is noted that they were sent back: a crash in between sends them
+    /// again.
+    pub(crate) fn redrive(&self, max: u64) -> Result<u64> {
+        let _one_at_a_time = self.redriving.lock();
+        let (opened, table) = (self.opened()?, &self.table);
+        let mut sent = 0;
+        for (partition, row) in (0..).zip(&opened.redriven) {
+            let partition = opened.topic.partition(partition)?;
+            // Letters that a power cut can take back are not letters yet.
+            partition.log().sync_to(partition.log().end())?;
+            let mut reader = Reader::new(self.registry.home(), Arc::clone(partition), table.saved(*row).base());
+            while sent < max {
+                let most = usize::try_from(max - sent).unwrap_or(usize::MAX).min(BACK_AT_ONCE);
+                let before = reader.position();
+                let Read { records, position } = reader.read(most)?;
+                if position == before {
+                    break;
+                }
+                let ours = records.iter().map(Located::view).filter(|letter| is_from(letter, &self.queue));
+                sent += send_back(&self.sources, &ours.collect::<Vec<_>>())?;
+                let end = table.note(*row, &[Note::Base(position)])?;
+                table.journal().sync_to(end)?;
+            }
+        }
+        Ok(sent)
+    }
+}
+
+impl Opened {
+    /// Opens the topic, or makes one that takes whatever the sources take and the headers with it.
+    fn new(registry: &Registry, name: &TopicName, queue: &str, sources: &[Topic], table: &Table) -> Result<Self> {
+        let largest = sources.iter().map(|source| source.config().max_message_bytes).max().unwrap_or(0);
+        let mut segment_bytes = sources.iter().map(|source| source.config().segment_bytes).max().unwrap_or(0);
+        let wanted = largest.saturating_add(LETTER_HEADERS);
+        while TopicConfig::batch_bytes_limit(segment_bytes) < wanted && segment_bytes < SEGMENT_BYTES_MAX {
+            segment_bytes = (segment_bytes * 2).min(SEGMENT_BYTES_MAX);
+        }
+        let max_message_bytes = wanted.min(TopicConfig::batch_bytes_limit(segment_bytes));
+        let config = TopicConfig { segment_bytes, max_message_bytes, ..TopicConfig::default() };
+        let topic = registry.topic(name, Want::OpenOrCreate, &config)?;
+        let takes = topic.config().max_message_bytes;
+        if takes < largest {
+            let limit =
+                format!("it takes records of {takes} bytes and the queue has some of {largest}; raise its limit");
+            return Err(Error::InvalidConfig { setting: "dead_letter", value: name.to_string(), limit });
+        }
+        let producer = topic.producer_builder().acks(Acks::Synced).build()?;
+        let key = |partition| Key { queue: queue.into(), topic: topic.id(), partition };
+        let redriven = (0..topic.partition_count()).map(|partition| table.row(&key(partition))).collect();
+        Ok(Self { topic, producer, redriven })
+    }
+}
+
+fn is_from(letter: &RecordView<'_>, queue: &str) -> bool {
+    header(letter, QUEUE) == Some(queue)
+}
+
+/// Sends letters to the topics they came from, or to the first where that is none of the queue's any more.
+fn send_back(sources: &[Topic], letters: &[RecordView<'_>]) -> Result<u64> {
+    let source_of = |letter: &RecordView<'_>| {
+        let name = header(letter, TOPIC).unwrap_or_default();
+        sources.iter().position(|source| source.name().as_str() == name).unwrap_or(0)
+    };
+    for (at, source) in sources.iter().enumerate() {
+        let back: Vec<Record<'_>> = letters
+            .iter()
+            .filter(|letter| source_of(letter) == at)
+            .map(|letter| {
+                let mut record = copy_of(letter);
+                record.headers.retain(|header| !header.name.starts_with(PREFIX));
+                let partition = header(letter, PARTITION).and_then(|text| text.parse().ok());
+                record.partition = partition.filter(|partition: &PartitionId| *partition < source.partition_count());
+                record
+            })
+            .collect();
+        if !back.is_empty() {
+            source.producer_builder().acks(Acks::Synced).build()?.send_batch(&back).map_err(Error::from)?;
+        }
+    }
+    Ok(letters.len() as u64)
+}
+
+/// A letter's own header of that name: the last one, since a letter may be a copy of a letter.
+fn header<'a>(letter: &RecordView<'a>, name: &str) -> Option<&'a str> {
+    let value = letter.headers().filter(|header| header.name == name).last()?.value?;
+    std::str::from_utf8(value).ok()
+}
+
+fn copy_of<'a>(view: &RecordView<'a>) -> Record<'a> {
+    Record { key: view.key, value: view.value, headers: view.headers().collect(), timestamp: None, partition: None }
+}

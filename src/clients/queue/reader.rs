@@ -1,0 +1,219 @@
+//! From a partition's log to jobs: the records that are on the disk, one after the other, each bound to its segment.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::broker::partition::Partition;
+use crate::broker::topic::handle::Home;
+use crate::common::error::{Error, Result};
+use crate::common::record::{RawHeaders, RecordView};
+use crate::common::types::{Offset, Timestamp};
+use crate::log::isolation::filter::ReadCommittedFilter;
+use crate::log::{Cursor, Fetched, Log};
+
+/// Where a record lies: in a segment that stays mapped for as long. Nothing of it is copied.
+#[derive(Clone, Debug)]
+pub(crate) struct Located {
+    /// The batch, shared by all its records.
+    fetched: Arc<Fetched>,
+    offset: Offset,
+    timestamp: Timestamp,
+    key: Option<Place>,
+    value: Option<Place>,
+    headers_count: u32,
+    headers: Place,
+}
+
+/// A slice of a batch.
+#[derive(Clone, Copy, Debug)]
+struct Place {
+    start: u32,
+    len: u32,
+}
+
+impl Place {
+    fn of(part: &[u8], whole: &[u8]) -> Self {
+        // Both are addresses within one batch, which is at most 1 GiB.
+        let start = part.as_ptr().addr().saturating_sub(whole.as_ptr().addr()) as u32;
+        Self { start, len: part.len() as u32 }
+    }
+
+    fn get(self, whole: &[u8]) -> &[u8] {
+        let start = self.start as usize;
+        whole.get(start..start + self.len as usize).unwrap_or_default()
+    }
+}
+
+impl Located {
+    fn of(record: &RecordView<'_>, fetched: &Arc<Fetched>) -> Self {
+        let whole = fetched.bytes();
+        Self {
+            fetched: Arc::clone(fetched),
+            offset: record.offset,
+            timestamp: record.timestamp,
+            key: record.key.map(|key| Place::of(key, whole)),
+            value: record.value.map(|value| Place::of(value, whole)),
+            headers_count: record.headers.count,
+            headers: Place::of(record.headers.bytes, whole),
+        }
+    }
+
+    /// The record, borrowed from the map.
+    pub(crate) fn view(&self) -> RecordView<'_> {
+        let whole = self.fetched.bytes();
+        RecordView {
+            offset: self.offset,
+            timestamp: self.timestamp,
+            key: self.key.map(|key| key.get(whole)),
+            value: self.value.map(|value| value.get(whole)),
+            headers: RawHeaders { count: self.headers_count, bytes: self.headers.get(whole) },
+        }
+    }
+
+    pub(crate) fn offset(&self) -> Offset {
+        self.offset
+    }
+
+    pub(crate) fn timestamp(&self) -> Timestamp {
+        self.timestamp
+    }
+}
+
+/// A place in a partition's log. It reads committed records only.
+pub(crate) struct Reader {
+    partition: Arc<Partition>,
+    cursor: Cursor,
+    filter: ReadCommittedFilter,
+    /// Offsets that were skipped since they were last [taken](Self::take_skipped), and why.
+    skipped: Vec<(Range<Offset>, &'static str)>,
+    position: Offset,
+    /// A batch that was fetched and is not yet read to its end.
+    rest: Option<Arc<Fetched>>,
+}
+
+/// Why a queue skips the jobs before the log start.
+pub(crate) const DELETED: &str = "they were deleted before the queue delivered them";
+
+/// What a read has found.
+pub(crate) struct Read {
+    pub(crate) records: Vec<Located>,
+    /// The log holds nothing more before this offset.
+    pub(crate) position: Offset,
+}
+
+impl Reader {
+    pub(crate) fn new(home: &Home, partition: Arc<Partition>, position: Offset) -> Self {
+        let mut cursor = Cursor::new(Arc::clone(partition.log()), position);
+        cursor.resume();
+        let filter = ReadCommittedFilter::new(home.transaction_coordinator());
+        Self { partition, cursor, filter, skipped: Vec::new(), position, rest: None }
+    }
+
+    /// The next offset to be read.
+    pub(crate) fn position(&self) -> Offset {
+        self.position
+    }
+
+    /// Whether the next records are still on their way from another host, or held back by an open transaction.
+    pub(crate) fn is_waiting(&self) -> bool {
+        let log = self.partition.log();
+        let has_news = self.filter.blocked_has_news(log, &self.cursor);
+        self.rest.is_none() && !has_news.unwrap_or_else(|| log.remote().is_none() || self.cursor.has_received())
+    }
+
+    /// Returns the offsets that reads have skipped since the last call, each range with the reason.
+    pub(crate) fn take_skipped(&mut self) -> Vec<(Range<Offset>, &'static str)> {
+        std::mem::take(&mut self.skipped)
+    }
+
+    /// The next records that are on the disk, `max` of them at most and of one batch.
+    ///
+    /// What retention has let go of is passed over, and so is damage where the broker was told to.
+    ///
+    /// # Errors
+    /// As [`Cursor::next`], with the position left where it was.
+    pub(crate) fn read(&mut self, max: usize) -> Result<Read> {
+        let fetched = match self.rest.take() {
+            Some(rest) => Some(rest),
+            None => self.fetch_plain()?,
+        };
+        let mut records = Vec::new();
+        if let Some(fetched) = fetched {
+            self.read_batch(&fetched, max, &mut records)?;
+            if self.position < fetched.end_offset() {
+                self.rest = Some(fetched);
+            }
+        }
+        Ok(Read { records, position: self.position })
+    }
+
+    /// The next batch, uncompressed.
+    fn fetch_plain(&mut self) -> Result<Option<Arc<Fetched>>> {
+        let Some(mut fetched) = self.fetch()? else { return Ok(None) };
+        if let Err(error) = fetched.inflate() {
+            self.cursor.seek(self.position);
+            return Err(self.partition.log().unreadable(&fetched, error));
+        }
+        Ok(Some(Arc::new(fetched)))
+    }
+
+    fn fetch(&mut self) -> Result<Option<Fetched>> {
+        let log = self.partition.log();
+        let start = log.start();
+        if self.position < start {
+            let from = self.position.max(self.cursor.position().min(start));
+            self.skipped.push((self.partition.transactions().skip_released(from)..start, DELETED));
+            self.position = start;
+            self.cursor.seek(self.position);
+        }
+        let fetched = self.filter.next(log, &mut self.cursor, log.durable_end());
+        for damage in self.cursor.take_skipped().into_iter().chain(self.filter.take_skipped()) {
+            self.skipped.push((damage.from..damage.to, "the log is corrupt there"));
+            self.partition.count_skipped(damage.to - damage.from);
+            self.position = self.position.max(damage.to);
+        }
+        match fetched {
+            // Retention was quicker.
+            Err(Error::OffsetOutOfRange { .. }) if self.position < log.start() => self.fetch(),
+            // The same on another node: the next call begins where the log does.
+            Err(Error::OffsetOutOfRange { first, .. }) if self.position < first => Ok(None),
+            Ok(None) => {
+                // Behind what compaction has let go at the end of a segment, too.
+                self.position = self.position.max(self.cursor.position());
+                Ok(None)
+            }
+            Ok(Some(fetched)) => {
+                self.partition.count_read(fetched.len());
+                Ok(Some(fetched))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn read_batch(&mut self, fetched: &Arc<Fetched>, max: usize, records: &mut Vec<Located>) -> Result<()> {
+        let from = self.position;
+        for record in fetched.batch()?.records_from(from).take(max) {
+            match record {
+                Ok(record) => records.push(Located::of(&record, fetched)),
+                Err(error) => {
+                    self.cursor.seek(from);
+                    return Err(self.partition.log().unreadable(fetched, error));
+                }
+            }
+        }
+        // Read to its end, which may lie behind its last record; or as far as was wanted.
+        let last = records.last().filter(|_| records.len() >= max);
+        self.position = last.map_or(fetched.end_offset(), |last| last.offset + 1);
+        Ok(())
+    }
+
+    /// Whether everything that is on the disk was read, and there is more that is not: which a sync would bring.
+    pub(crate) fn wants_sync(&self) -> bool {
+        wants_sync(self.partition.log(), self.position)
+    }
+}
+
+/// Whether what comes at `position` is in the log, and not on the disk.
+pub(crate) fn wants_sync(log: &Log, position: Offset) -> bool {
+    position >= log.durable_end() && position < log.end() && log.fence().is_none()
+}

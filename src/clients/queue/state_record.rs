@@ -1,0 +1,489 @@
+//! What is kept of a queue's jobs in one partition, and how it is written down (F-21).
+//!
+//! A record of the journal adds to those before it; in which order two of them are read does not matter, but for one
+//! that begins anew. So a copy of everything may stand anywhere among what it was copied from.
+//!
+//! ```text
+//! key    0  2  version = 1              value  0  2  version = 1
+//!        2 16  topic id                        2     notes, back to back:
+//!       18  4  partition                          kind  then
+//!       22     queue, UTF-8, to the end            0    8 offset          begins anew there: nothing said before holds
+//!                                                  1    8 offset          all before it is done
+//!                                                  2    8 from, 8 to      done, `to` exclusive
+//!                                                  3    8 offset, 4 deliveries
+//!                                                  4    8 offset, 4 deliveries, 8 not before, 8 delay (both ms)
+//! ```
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use crate::broker::state_store::changelog::{Strange, after_version};
+use crate::common::types::{Offset, PartitionId, Timestamp, TopicId};
+
+const KEY_VERSION: u16 = 1; // F-21
+const VALUE_VERSION: u16 = 1; // F-21
+
+const KIND_BEGIN: u8 = 0; // F-21
+const KIND_BASE: u8 = 1; // F-21
+const KIND_DONE: u8 = 2; // F-21
+const KIND_TAKEN: u8 = 3; // F-21
+const KIND_DELAYED: u8 = 4; // F-21
+
+/// The longest note, in bytes: one about a delay.
+const NOTE_LEN_MAX: usize = 29;
+
+const MALFORMED: Strange = Strange::Malformed("it is not a note about a queue's jobs");
+
+/// Notes in one record of the journal, so that no record is near the limit of one.
+const NOTES_PER_RECORD: usize = 1024;
+
+/// Whose jobs, and where.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub(crate) struct Key {
+    pub(crate) queue: String,
+    pub(crate) topic: TopicId,
+    pub(crate) partition: PartitionId,
+}
+
+/// One thing that is said about jobs.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Note {
+    /// Nothing that was said before holds any longer: the queue begins at this offset.
+    Begin(Offset),
+    /// Everything before this offset is done with.
+    Base(Offset),
+    /// These are done with.
+    Done(Range<Offset>),
+    /// This one has been delivered.
+    Tried(Offset, Tries),
+}
+
+/// How often a job was delivered, and how long it is to rest.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Tries {
+    pub(crate) deliveries: u32,
+    pub(crate) rest: Option<Rest>,
+}
+
+/// A delay by the clock on the wall, which may have been set since: so its length is kept too, and never exceeded.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Rest {
+    pub(crate) not_before: Timestamp,
+    pub(crate) delay_ms: u64,
+}
+
+impl Rest {
+    pub(crate) fn new(now: Timestamp, delay: Duration) -> Self {
+        let delay_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
+        let not_before = now.0.saturating_add(i64::try_from(delay_ms).unwrap_or(i64::MAX));
+        Self { not_before: Timestamp(not_before), delay_ms }
+    }
+
+    /// What is left of it: nothing more once the time has come, and never more than it was.
+    pub(crate) fn left(self, now: Timestamp) -> Duration {
+        let left = self.not_before.0.saturating_sub(now.0).max(0).unsigned_abs();
+        Duration::from_millis(left.min(self.delay_ms))
+    }
+}
+
+/// All that was said about the jobs of one partition.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Saved {
+    /// Everything before it is done with.
+    base: Offset,
+    /// Done beyond it.
+    done: Ranges,
+    /// Delivered and not done.
+    tries: BTreeMap<Offset, Tries>,
+}
+
+impl Saved {
+    /// Everything before this offset is done with.
+    pub(crate) fn base(&self) -> Offset {
+        self.base
+    }
+
+    pub(crate) fn is_done(&self, offset: Offset) -> bool {
+        offset < self.base || self.done.contains(offset)
+    }
+
+    /// How often a job was delivered, if it was and is not done.
+    pub(crate) fn tries(&self, offset: Offset) -> Option<Tries> {
+        self.tries.get(&offset).copied()
+    }
+
+    /// How many offsets beyond the base are done.
+    pub(crate) fn done_beyond(&self) -> u64 {
+        self.done.len()
+    }
+
+    /// Counts the offsets in a range that are not done.
+    pub(crate) fn undone_in(&self, offsets: &Range<Offset>) -> u64 {
+        let (start, end) = (offsets.start.max(self.base), offsets.end);
+        let done: u64 = self.done.iter().map(|done| done.end.min(end).saturating_sub(done.start.max(start))).sum();
+        end.saturating_sub(start) - done
+    }
+
+    /// Adds what a note says.
+    pub(crate) fn add(&mut self, note: &Note) {
+        match note {
+            Note::Begin(offset) => *self = Self { base: *offset, ..Self::default() },
+            Note::Base(offset) => self.base = self.base.max(*offset),
+            Note::Done(range) => self.done.insert(range.clone()),
+            Note::Tried(offset, tries) => self.add_tries(*offset, *tries),
+        }
+        self.forget_done(note);
+    }
+
+    fn add_tries(&mut self, offset: Offset, tries: Tries) {
+        let known = self.tries.entry(offset).or_insert(tries);
+        // The later delivery counts, and of one delivery the delay that ended it.
+        *known = match known.deliveries.cmp(&tries.deliveries) {
+            std::cmp::Ordering::Less => tries,
+            std::cmp::Ordering::Equal => Tries { rest: known.rest.max(tries.rest), ..tries },
+            std::cmp::Ordering::Greater => *known,
+        };
+    }
+
+    /// Drops what need not be known any more after a note.
+    fn forget_done(&mut self, note: &Note) {
+        match note {
+            Note::Tried(offset, _) => {
+                if self.is_done(*offset) {
+                    self.tries.remove(offset);
+                }
+                return;
+            }
+            Note::Done(range) => {
+                let tried: Vec<_> = self.tries.range(range.clone()).map(|(offset, _)| *offset).collect();
+                for offset in tried {
+                    self.tries.remove(&offset);
+                }
+            }
+            Note::Begin(_) | Note::Base(_) => {}
+        }
+        let base = self.done.end_of(self.base).unwrap_or(self.base);
+        self.base = base;
+        self.done.remove_below(base);
+        while let Some(first) = self.tries.first_entry().filter(|first| *first.key() < base) {
+            first.remove();
+        }
+    }
+
+    /// The whole of it, to be said again: what is read from it adds up to this.
+    pub(crate) fn notes(&self) -> Vec<Note> {
+        let base = std::iter::once(Note::Base(self.base));
+        let done = self.done.iter().map(Note::Done);
+        let tries = self.tries.iter().map(|(offset, tries)| Note::Tried(*offset, *tries));
+        if seeded_bug!("queue_forgets_sparse_acks") {
+            return base.chain(tries).collect();
+        }
+        base.chain(done).chain(tries).collect()
+    }
+}
+
+/// Sets of offsets that lie in rows.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+struct Ranges {
+    /// Start to end (exclusive): apart from each other, and none empty.
+    by_start: BTreeMap<Offset, Offset>,
+}
+
+impl Ranges {
+    fn insert(&mut self, range: Range<Offset>) {
+        let Range { mut start, mut end } = range;
+        if start >= end {
+            return;
+        }
+        if let Some((before, before_end)) = self.by_start.range(..=start).next_back()
+            && *before_end >= start
+        {
+            (start, end) = (*before, end.max(*before_end));
+        }
+        while let Some((next, next_end)) = self.by_start.range(start..=end).next().map(|(s, e)| (*s, *e)) {
+            self.by_start.remove(&next);
+            end = end.max(next_end);
+        }
+        self.by_start.insert(start, end);
+    }
+
+    fn contains(&self, offset: Offset) -> bool {
+        self.end_of(offset).is_some()
+    }
+
+    /// The end of the row that `offset` is in.
+    fn end_of(&self, offset: Offset) -> Option<Offset> {
+        self.by_start.range(..=offset).next_back().map(|(_, end)| *end).filter(|end| *end > offset)
+    }
+
+    fn remove_below(&mut self, offset: Offset) {
+        while let Some(first) = self.by_start.first_entry().filter(|first| *first.key() < offset) {
+            let end = first.remove();
+            if end > offset {
+                self.by_start.insert(offset, end);
+            }
+        }
+    }
+
+    fn iter(&self) -> impl Iterator<Item = Range<Offset>> {
+        self.by_start.iter().map(|(start, end)| *start..*end)
+    }
+
+    fn len(&self) -> u64 {
+        self.iter().map(|range| range.end - range.start).sum()
+    }
+}
+
+pub(crate) fn encode_key(key: &Key) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(22 + key.queue.len());
+    bytes.extend_from_slice(&KEY_VERSION.to_le_bytes());
+    bytes.extend_from_slice(&key.topic.0.to_le_bytes());
+    bytes.extend_from_slice(&key.partition.to_le_bytes());
+    bytes.extend_from_slice(key.queue.as_bytes());
+    bytes
+}
+
+/// The values of as many records as the notes need.
+pub(crate) fn encode_values(notes: &[Note]) -> impl Iterator<Item = Vec<u8>> {
+    notes.chunks(NOTES_PER_RECORD).map(|notes| {
+        let mut bytes = Vec::with_capacity(2 + NOTE_LEN_MAX * notes.len());
+        bytes.extend_from_slice(&VALUE_VERSION.to_le_bytes());
+        notes.iter().for_each(|note| encode_note(note, &mut bytes));
+        bytes
+    })
+}
+
+fn encode_note(note: &Note, bytes: &mut Vec<u8>) {
+    match note {
+        Note::Begin(offset) => {
+            bytes.push(KIND_BEGIN);
+            bytes.extend_from_slice(&offset.to_le_bytes());
+        }
+        Note::Base(offset) => {
+            bytes.push(KIND_BASE);
+            bytes.extend_from_slice(&offset.to_le_bytes());
+        }
+        Note::Done(range) => {
+            bytes.push(KIND_DONE);
+            bytes.extend_from_slice(&range.start.to_le_bytes());
+            bytes.extend_from_slice(&range.end.to_le_bytes());
+        }
+        Note::Tried(offset, Tries { deliveries, rest }) => {
+            bytes.push(if rest.is_some() { KIND_DELAYED } else { KIND_TAKEN });
+            bytes.extend_from_slice(&offset.to_le_bytes());
+            bytes.extend_from_slice(&deliveries.to_le_bytes());
+            if let Some(Rest { not_before, delay_ms }) = rest {
+                bytes.extend_from_slice(&not_before.0.to_le_bytes());
+                bytes.extend_from_slice(&delay_ms.to_le_bytes());
+            }
+        }
+    }
+}
+
+pub(crate) fn decode_key(bytes: &[u8]) -> Result<Key, Strange> {
+    let mut rest = after_version(bytes, KEY_VERSION, MALFORMED)?;
+    let topic = TopicId(u128::from_le_bytes(chunk(&mut rest)?));
+    let partition = u32::from_le_bytes(chunk(&mut rest)?);
+    let queue = std::str::from_utf8(rest).map_err(|_| MALFORMED)?.to_owned();
+    Ok(Key { queue, topic, partition })
+}
+
+pub(crate) fn decode_value(bytes: &[u8]) -> Result<Vec<Note>, Strange> {
+    let mut rest = after_version(bytes, VALUE_VERSION, MALFORMED)?;
+    let mut notes = Vec::new();
+    while !rest.is_empty() {
+        notes.push(decode_note(&mut rest)?);
+    }
+    Ok(notes)
+}
+
+fn decode_note(bytes: &mut &[u8]) -> Result<Note, Strange> {
+    let [kind] = chunk(bytes)?;
+    let offset = u64::from_le_bytes(chunk(bytes)?);
+    Ok(match kind {
+        KIND_BEGIN => Note::Begin(offset),
+        KIND_BASE => Note::Base(offset),
+        KIND_DONE => {
+            let end = u64::from_le_bytes(chunk(bytes)?);
+            if offset >= end {
+                return Err(MALFORMED);
+            }
+            Note::Done(offset..end)
+        }
+        KIND_TAKEN => Note::Tried(offset, Tries { deliveries: u32::from_le_bytes(chunk(bytes)?), rest: None }),
+        KIND_DELAYED => {
+            let deliveries = u32::from_le_bytes(chunk(bytes)?);
+            let not_before = Timestamp(i64::from_le_bytes(chunk(bytes)?));
+            let delay_ms = u64::from_le_bytes(chunk(bytes)?);
+            Note::Tried(offset, Tries { deliveries, rest: Some(Rest { not_before, delay_ms }) })
+        }
+        _ => return Err(MALFORMED),
+    })
+}
+
+fn chunk<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], Strange> {
+    let (first, rest) = bytes.split_first_chunk().ok_or(MALFORMED)?;
+    *bytes = rest;
+    Ok(*first)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+    use std::collections::BTreeSet;
+
+    /// As `Saved` says of itself, one offset at a time.
+    #[derive(Default)]
+    struct Naive {
+        base: Offset,
+        done: BTreeSet<Offset>,
+        tries: BTreeMap<Offset, Tries>,
+    }
+
+    impl Naive {
+        fn of(notes: &[Note]) -> Self {
+            let mut naive = Self::default();
+            for note in notes {
+                match note {
+                    Note::Begin(offset) => naive = Self { base: *offset, ..Self::default() },
+                    Note::Base(offset) => naive.base = naive.base.max(*offset),
+                    Note::Done(range) => naive.done.extend(range.clone()),
+                    Note::Tried(offset, tries) => {
+                        let rank = |tries: &Tries| (tries.deliveries, tries.rest);
+                        let known = naive.tries.entry(*offset).or_insert(*tries);
+                        *known = if rank(known) < rank(tries) { *tries } else { *known };
+                    }
+                }
+            }
+            naive
+        }
+
+        fn is_done(&self, offset: Offset) -> bool {
+            offset < self.base || self.done.contains(&offset)
+        }
+    }
+
+    fn rests() -> impl Strategy<Value = Option<Rest>> {
+        proptest::option::of(
+            (any::<i8>(), any::<u8>())
+                .prop_map(|(at, delay)| Rest { not_before: Timestamp(at.into()), delay_ms: delay.into() }),
+        )
+    }
+
+    fn notes() -> impl Strategy<Value = Note> {
+        let tries = (0..4_u32, rests()).prop_map(|(deliveries, rest)| Tries { deliveries, rest });
+        prop_oneof![
+            1 => (0..40_u64).prop_map(Note::Begin),
+            2 => (0..40_u64).prop_map(Note::Base),
+            8 => (0..40_u64, 1..6_u64).prop_map(|(start, len)| Note::Done(start..start + len)),
+            8 => (0..40_u64, tries).prop_map(|(offset, tries)| Note::Tried(offset, tries)),
+        ]
+    }
+
+    fn saved(notes: &[Note]) -> Saved {
+        let mut saved = Saved::default();
+        notes.iter().for_each(|note| saved.add(note));
+        saved
+    }
+
+    proptest! {
+        #[test]
+        fn what_was_said_adds_up_as_it_would_one_offset_at_a_time(notes in vec(notes(), 0..40)) {
+            let (saved, naive) = (saved(&notes), Naive::of(&notes));
+            for offset in 0..60 {
+                prop_assert_eq!(saved.is_done(offset), naive.is_done(offset), "offset {}", offset);
+                let tries = naive.tries.get(&offset).copied().filter(|_| !naive.is_done(offset));
+                prop_assert_eq!(saved.tries(offset), tries, "offset {}", offset);
+            }
+            prop_assert!(!saved.is_done(saved.base()), "{:?}", saved);
+        }
+
+        #[test]
+        fn a_copy_may_stand_anywhere_behind_what_it_was_copied_from(notes in vec(notes(), 0..40), at in 0..40_usize) {
+            // A beginning anew is said before there are any copies.
+            let notes: Vec<Note> = notes.into_iter().filter(|note| !matches!(note, Note::Begin(_))).collect();
+            let at = at.min(notes.len());
+            let copy = saved(&notes[..at]).notes();
+            let whole = saved(&notes);
+            let behind: Vec<Note> = notes.iter().chain(&copy).cloned().collect();
+            prop_assert_eq!(&saved(&behind), &whole);
+            let instead: Vec<Note> = copy.iter().chain(&notes[at..]).cloned().collect();
+            prop_assert_eq!(&saved(&instead), &whole);
+        }
+
+        #[test]
+        fn notes_come_back_as_they_were_written_and_nothing_else_is_taken_for_them(notes in vec(notes(), 0..40), cut in 0..2000_usize) {
+            let bytes: Vec<Vec<u8>> = encode_values(&notes).collect();
+            let read: Vec<Note> = bytes.iter().flat_map(|bytes| decode_value(bytes).expect("as written")).collect();
+            prop_assert_eq!(&read, &notes);
+            for value in bytes {
+                let cut = &value[..cut % value.len()];
+                // Whole notes, or nothing.
+                if let Ok(read) = decode_value(cut) {
+                    prop_assert!(notes.starts_with(&read), "{:?}", read);
+                }
+            }
+        }
+
+        #[test]
+        fn any_bytes_are_notes_or_an_error(bytes in vec(any::<u8>(), 0..60)) {
+            let _ = decode_value(&bytes);
+            let _ = decode_key(&bytes);
+        }
+    }
+
+    #[test]
+    fn the_bytes_are_those_of_the_format() {
+        // F-21
+        let key = Key { queue: "mailers".into(), topic: TopicId(0x0102), partition: 3 };
+        let bytes = encode_key(&key);
+        assert_eq!(bytes, [&[1, 0, 2, 1][..], &[0; 14], &[3, 0, 0, 0], b"mailers"].concat());
+        assert_eq!(decode_key(&bytes), Ok(key));
+
+        let rest = Some(Rest { not_before: Timestamp(-2), delay_ms: 300 });
+        let notes = [
+            Note::Begin(1),
+            Note::Base(2),
+            Note::Done(3..5),
+            Note::Tried(6, Tries { deliveries: 7, rest: None }),
+            Note::Tried(8, Tries { deliveries: 9, rest }),
+        ];
+        let number = |n: u64| n.to_le_bytes();
+        let expected = [
+            &[1, 0][..],
+            &[0],
+            &number(1),
+            &[1],
+            &number(2),
+            &[2],
+            &number(3),
+            &number(5),
+            &[3],
+            &number(6),
+            &[7, 0, 0, 0],
+            &[4],
+            &number(8),
+            &[9, 0, 0, 0],
+            &(-2_i64).to_le_bytes(),
+            &number(300),
+        ]
+        .concat();
+        let written: Vec<Vec<u8>> = encode_values(&notes).collect();
+        assert_eq!(written, [expected]);
+        assert_eq!(decode_value(&[2, 0]), Err(Strange::Version { found: 2, supported: 1 }));
+        assert_eq!(decode_value(&[1, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0]), Err(MALFORMED));
+    }
+
+    #[test]
+    fn a_rest_is_never_longer_than_it_was_whatever_the_clock_does() {
+        let rest = Rest::new(Timestamp(1_000_000), Duration::from_secs(10));
+        for (now, left) in [(1_000_000, 10_000), (1_004_000, 6_000), (1_010_000, 0), (9_999_999, 0), (-5, 10_000)] {
+            assert_eq!(rest.left(Timestamp(now)), Duration::from_millis(left), "at {now}");
+        }
+        let for_ever = Rest::new(Timestamp(i64::MAX), Duration::MAX);
+        assert_eq!(for_ever.left(Timestamp(i64::MIN)), Duration::from_millis(i64::MAX.unsigned_abs()));
+    }
+}

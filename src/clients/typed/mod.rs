@@ -1,0 +1,193 @@
+//! Typed topics: values go in and come out, and a [`Codec`] stands between them and the records' bytes.
+//!
+//! Nothing in the log says what its values are. So a topic is typed by whoever opens it, and a record that does not
+//! decode is one more thing that may be in there: it is handed out with its bytes and its place, never passed over.
+
+pub(crate) mod producer;
+pub(crate) mod consumer;
+
+use std::any::type_name;
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+pub use consumer::{DecodeError, TypedBatch, TypedConsumer, TypedConsumerRecord, TypedEvent, TypedRecords};
+pub use producer::{TypedProducer, TypedRecord};
+
+use crate::broker::topic::handle::Topic;
+use crate::clients::consumer::{Consumer, ConsumerBuilder};
+use crate::clients::producer::{Producer, ProducerBuilder};
+use crate::common::codec::Codec;
+use crate::common::config::Start;
+use crate::common::error::Result;
+
+/// A topic whose values are `T`, by the word of whoever opened it.
+///
+/// Cheap to clone, usable from any thread. Untyped and typed producers and consumers of one topic get along: the type
+/// is theirs, the topic keeps bytes.
+///
+/// ```
+/// use headwater::{Broker, Error, Record, Start, TypedRecord, codec::Utf8};
+/// # use std::time::Duration;
+/// # fn main() -> headwater::Result<()> {
+/// # let broker = Broker::in_memory()?;
+/// let topic = broker.topic("orders").open_or_create()?;
+/// let orders = topic.typed::<String, _>(Utf8);
+/// let mut producer = orders.producer()?;
+/// producer.send_keyed("customer-9", &"paid 19.90".to_owned())?;
+/// producer.send(TypedRecord::tombstone("customer-9"))?;
+/// topic.producer()?.send(Record::new(b"\xff\xff"))?; // somebody else, without a type
+///
+/// let mut consumer = orders.consumer(Start::Earliest)?;
+/// let batch = consumer.poll(Duration::ZERO)?.expect("three records");
+/// let records: Vec<_> = batch.iter().collect();
+/// let [Ok(paid), Ok(gone), Err(strange)] = &records[..] else { panic!("{records:?}") };
+/// assert_eq!((paid.key(), paid.value().map(String::as_str)), (Some(&b"customer-9"[..]), Some("paid 19.90")));
+/// assert_eq!(gone.value(), None); // a tombstone
+/// assert_eq!((strange.record.offset(), strange.record.value()), (2, &b"\xff\xff"[..]));
+/// assert!(matches!(&*strange.error, Error::Codec { .. }));
+/// # Ok(())
+/// # }
+/// ```
+pub struct TypedTopic<T, C> {
+    topic: Topic,
+    coder: Coder<T, C>,
+}
+
+impl Topic {
+    /// This topic with values of type `T`. What is in the log is not looked at: it shows when it is read.
+    pub fn typed<T, C: Codec<T>>(&self, codec: C) -> TypedTopic<T, C> {
+        TypedTopic { topic: self.clone(), coder: Coder::new(codec) }
+    }
+}
+
+impl Producer {
+    /// This producer for values of type `T`, with all its settings.
+    ///
+    /// ```
+    /// use headwater::{Acks, Broker, codec::Bytes};
+    /// # fn main() -> headwater::Result<()> {
+    /// let ticks = Broker::in_memory()?.topic("ticks").open_or_create()?;
+    /// let mut producer = ticks.producer_builder().acks(Acks::Appended).build()?.typed(Bytes);
+    /// assert_eq!(producer.send(&vec![1, 2])?.offset, 0);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn typed<T, C: Codec<T>>(self, codec: C) -> TypedProducer<T, C> {
+        TypedProducer::new(self, Coder::new(codec))
+    }
+}
+
+impl Consumer {
+    /// This consumer for values of type `T`, with its group, positions and settings.
+    ///
+    /// ```
+    /// use headwater::{Broker, Record, Start, codec::Utf8};
+    /// # use std::time::Duration;
+    /// # fn main() -> headwater::Result<()> {
+    /// # let broker = Broker::in_memory()?;
+    /// # broker.topic("orders").open_or_create()?.producer()?.send(Record::new(b"paid 19.90"))?;
+    /// let consumer = broker.consumer("billing", Start::Earliest).topics(["orders"]).build()?;
+    /// let mut billing = consumer.typed::<String, _>(Utf8);
+    /// while let Some(batch) = billing.poll(Duration::ZERO)? {
+    ///     for record in &batch {
+    ///         assert_eq!(record?.value().map(String::as_str), Some("paid 19.90")); // or stop at what does not decode
+    ///     }
+    ///     batch.commit()?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn typed<T, C: Codec<T>>(self, codec: C) -> TypedConsumer<T, C> {
+        TypedConsumer::new(self, Coder::new(codec))
+    }
+}
+
+impl<T, C: Codec<T>> TypedTopic<T, C> {
+    /// A producer with the defaults; see [`Topic::producer`].
+    ///
+    /// # Errors
+    /// As [`ProducerBuilder::build`].
+    pub fn producer(&self) -> Result<TypedProducer<T, C>> {
+        self.producer_with(|builder| builder)
+    }
+
+    /// A producer that is set up by `set`.
+    ///
+    /// ```
+    /// use headwater::{Acks, Broker, codec::Utf8};
+    /// # fn main() -> headwater::Result<()> {
+    /// let ticks = Broker::in_memory()?.topic("ticks").open_or_create()?.typed(Utf8);
+    /// let mut producer = ticks.producer_with(|builder| builder.acks(Acks::Appended))?;
+    /// producer.send(&"101.5".to_owned())?;
+    /// let refusal = ticks.producer_with(|builder| builder.batch_bytes(10)).unwrap_err();
+    /// assert_eq!(refusal.kind(), "invalid_config");
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`ProducerBuilder::build`].
+    pub fn producer_with(&self, set: impl FnOnce(ProducerBuilder) -> ProducerBuilder) -> Result<TypedProducer<T, C>> {
+        let producer = set(self.topic.producer_builder()).build()?;
+        Ok(TypedProducer::new(producer, self.coder.clone()))
+    }
+
+    /// A consumer without a group; see [`Topic::consumer`]. One with a group is made by
+    /// [`Consumer::typed`].
+    ///
+    /// # Errors
+    /// As [`ConsumerBuilder::build`].
+    pub fn consumer(&self, start: Start) -> Result<TypedConsumer<T, C>> {
+        self.consumer_with(start, |builder| builder)
+    }
+
+    /// A consumer without a group that is set up by `set`.
+    ///
+    /// # Errors
+    /// As [`ConsumerBuilder::build`].
+    pub fn consumer_with(
+        &self,
+        start: Start,
+        set: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
+    ) -> Result<TypedConsumer<T, C>> {
+        let consumer = set(self.topic.consumer(start)).build()?;
+        Ok(TypedConsumer::new(consumer, self.coder.clone()))
+    }
+
+    /// The topic without its type.
+    pub fn untyped(&self) -> &Topic {
+        &self.topic
+    }
+}
+
+impl<T, C> Clone for TypedTopic<T, C> {
+    fn clone(&self) -> Self {
+        Self { topic: self.topic.clone(), coder: self.coder.clone() }
+    }
+}
+
+impl<T, C> fmt::Debug for TypedTopic<T, C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TypedTopic").field("topic", &self.topic).field("type", &type_name::<T>()).finish()
+    }
+}
+
+/// A codec that is shared, and the type it is used for.
+struct Coder<T, C> {
+    codec: Arc<C>,
+    /// Values pass through and none is kept: threads may share a coder of values that they cannot share.
+    values: PhantomData<fn(T) -> T>,
+}
+
+impl<T, C> Coder<T, C> {
+    fn new(codec: C) -> Self {
+        Self { codec: Arc::new(codec), values: PhantomData }
+    }
+}
+
+impl<T, C> Clone for Coder<T, C> {
+    fn clone(&self) -> Self {
+        Self { codec: Arc::clone(&self.codec), values: PhantomData }
+    }
+}

@@ -1,0 +1,219 @@
+//! What a node answers [visitors](crate::cluster::protocol::client), and members that have no replica of a partition.
+
+use std::cmp::Ordering;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use openraft::ServerState;
+use tokio::time::{Instant, timeout};
+
+use crate::batch::validate;
+use crate::broker::partition::Partition;
+use crate::broker::partition::atomic_batch::check_parcels;
+use crate::broker::partition::producer_state::state::Standing;
+use crate::cluster::node::Node;
+use crate::cluster::protocol::client::{ITEMS_MAX, Portion, Seen, View, Visit};
+use crate::cluster::protocol::node::{Fault, Proposed, TRY, encode, try_with};
+use crate::cluster::raft::catalog::listed;
+use crate::cluster::raft::command::{Command, Item, Origin, RawPlace, place};
+use crate::cluster::raft::log_store::REQUEST_BYTES;
+use crate::cluster::raft::runtime::blocking;
+use crate::cluster::raft::{Raft, ShardId};
+use crate::cluster::status::ClusterStatus;
+use crate::common::config::{Start, Visibility};
+use crate::common::error::{Error, Result};
+use crate::common::types::Offset;
+use crate::log::proxy::Told;
+use crate::log::{Cursor, Log};
+
+/// An answer takes no longer than that.
+const HOLD_MAX: Duration = Duration::from_secs(5);
+
+/// What the batches of one command may come to when they are unpacked.
+const UNPACKED_BYTES: usize = 64 << 20;
+
+fn hold(ms: u32) -> Duration {
+    Duration::from_millis(ms.into()).min(HOLD_MAX)
+}
+
+fn refused(error: Error) -> Fault {
+    Fault::Refused(error.to_string())
+}
+
+/// Has batches decided only that a reader can read: where they are appended nobody looks at their records.
+fn checked(mut items: Vec<Item>) -> Result<Vec<Item>> {
+    let mut unpacked_left = UNPACKED_BYTES;
+    for item in &mut items {
+        if let Item::Atomic { parcels, .. } = item {
+            check_parcels(parcels)?;
+        }
+        // Other items are refused where they are done, by each node alike.
+        let Item::Append { count, max_timestamp, batch, .. } = item else { continue };
+        let mut bytes = Vec::from(std::mem::take(batch));
+        let its = validate::check(&mut bytes, &mut unpacked_left)
+            .map_err(|error| Error::InvalidRecord { what: error.to_string() })?;
+        if its.count != *count {
+            let what = format!("a batch of {} records that is said to have {count}", its.count);
+            return Err(Error::InvalidRecord { what });
+        }
+        (*max_timestamp, *batch) = (its.max_timestamp.0, bytes.into());
+    }
+    Ok(items)
+}
+
+impl Node {
+    /// Answers a visitor.
+    pub(crate) async fn receive(&self, visit: Visit) -> Vec<u8> {
+        match visit {
+            Visit::Look { seen, after, hold_ms } => encode(&self.show(seen, after, hold(hold_ms)).await),
+            Visit::Propose { shard, visitor, number, after, items } => {
+                let origin = Origin { node: visitor | Origin::VISITOR, incarnation: 0, number };
+                encode(&self.propose_for(shard, origin, after, items).await)
+            }
+            Visit::Read { place, from, bytes, hold_ms } => {
+                encode(&self.read(place, from, bytes as usize, hold(hold_ms)).await)
+            }
+            Visit::Find(at, start) => encode(&blocking(|| {
+                self.tell(at, |log| match start {
+                    // It is for who asks to say whether the log has it.
+                    Start::Offset(offset) => Ok(offset),
+                    start => log.offset_of(start, Visibility::Committed),
+                })
+            })),
+            Visit::TimeOfNext(at, from) => encode(&blocking(|| {
+                self.tell(at, |log| log.time_of_next(from, log.visible_end(Visibility::Committed)))
+            })),
+            Visit::Status => encode(&ClusterStatus::of(self)),
+        }
+    }
+
+    async fn show(&self, seen: Option<Seen>, after: u64, hold: Duration) -> Option<View> {
+        let identity = self.accepted()?;
+        let ledger = self.ledger().filter(|ledger| ledger.members().last_id > 0)?;
+        timeout(TRY, ledger.applied().until(after)).await.ok()?;
+        let now = |version| Seen { node: identity.node, incarnation: identity.incarnation, version };
+        let is_new = || (seen != Some(now(self.registry().version()))).then_some(());
+        // Where there is no news it is told that.
+        let _ = timeout(hold, self.registry().changed().until(is_new)).await;
+        timeout(TRY, async { ledger.applied().until(ledger.catalog().until_horizon().await).await }).await.ok()?;
+        // In this order: the list has everything up to there, and the version may be older than it.
+        let (applied, version) = (ledger.applied().index(), self.registry().version());
+        let seen_now = now(version);
+        let topics = || self.registry().home().meta.topics().iter().map(|(name, entry)| listed(name, entry)).collect();
+        let topics = (seen != Some(seen_now)).then(|| blocking(topics));
+        // T-2: and nothing beyond.
+        ledger.catalog().horizon().filter(|horizon| *horizon <= applied)?;
+        Some(View {
+            cluster: identity.cluster,
+            seen: seen_now,
+            applied,
+            members: self.members().into_iter().map(|(id, member)| (id, member.address)).collect(),
+            leaders: self.outlines().map(|outline| outline.leader).collect(),
+            topics,
+        })
+    }
+
+    async fn propose_for(&self, shard: ShardId, origin: Origin, after: u64, items: Vec<Item>) -> Proposed {
+        let late = Instant::now() + try_with(items.iter().map(Item::weight).sum());
+        let listed = self.ledger().filter(|_| (shard as usize) < self.rafts().len()).ok_or(Fault::NotReady)?;
+        timeout(TRY, listed.applied().until(after)).await.map_err(|_| Fault::NotReady)?;
+        let meta = &self.registry().home().meta;
+        let is_allowed = |item: &Item| {
+            item.shard_for_visitors(self.rafts().len(), |topic| meta.is_own(topic)).is_some_and(|its| its == shard)
+        };
+        if items.len() > ITEMS_MAX || !items.iter().all(is_allowed) {
+            return Err(Fault::Refused("only a member of the cluster may ask for that".into()));
+        }
+        let items = blocking(|| checked(items)).map_err(refused)?;
+        let limit = self.registry().policy().topics_max;
+        if items.iter().any(|item| matches!(item, Item::Create { .. })) && meta.count() >= limit {
+            return Err(Fault::Refused(format!("there are {limit} topics, and no more are allowed")));
+        }
+        let command = Command {
+            origin,
+            at: self.registry().home().clock.now().0,
+            // Its own, which is known to be reached.
+            after: listed.applied().index(),
+            items,
+        };
+        self.have_decided(shard, command, late).await.map_err(|_| Fault::NotReady)
+    }
+
+    /// A partition that is served from this node's files, with its log. None of the cluster's own is: those say who may log
+    /// in, for one.
+    fn served(&self, at: RawPlace) -> Result<(Arc<Partition>, Arc<Log>), Fault> {
+        let partition = self.registry().partition(place(at)).map_err(refused)?;
+        if partition.name().topic.is_internal() {
+            return Err(refused(Error::UnknownTopic { topic: place(at).0.to_string() }));
+        }
+        let log = Arc::clone(partition.log());
+        let is_complete = partition.replicated().is_some_and(|replicated| self.is_complete(replicated.shard));
+        if is_complete && log.remote().is_none() { Ok((partition, log)) } else { Err(Fault::NotReady) }
+    }
+
+    /// How a named producer stands after everything that was acked.
+    pub(crate) async fn standing(&self, at: RawPlace, ids: &[i64], epoch: i16) -> Result<Result<Standing, i16>, Fault> {
+        let (partition, _) = blocking(|| self.served(at))?;
+        if self.is_current(&partition).await {
+            Ok(partition.local_standing(ids, epoch))
+        } else {
+            Err(Fault::NotLeader(None))
+        }
+    }
+
+    async fn read(&self, at: RawPlace, from: Offset, bytes: usize, hold: Duration) -> Portion {
+        let Ok((partition, log)) = blocking(|| self.served(at)) else { return Portion::Elsewhere };
+        if !hold.is_zero() {
+            // Where nothing comes it is told that.
+            let has_more = || (log.end() > from).then_some(());
+            let _ = timeout(hold, partition.news(Visibility::Committed).until(has_more)).await;
+        }
+        let may_say_so = match from.cmp(&log.end()) {
+            Ordering::Less => true,
+            // Nothing comes to one that is cut off.
+            Ordering::Equal => partition.replicated().is_some_and(|replicated| self.is_in_touch(replicated.shard)),
+            Ordering::Greater => self.is_current(&partition).await,
+        };
+        if !may_say_so {
+            return Portion::Elsewhere;
+        }
+        let read = || -> Result<Portion> {
+            let (mut cursor, end) = (Cursor::new(Arc::clone(&log), from), log.end());
+            let (mut batches, mut taken) = (Vec::new(), 0);
+            while taken < bytes.min(REQUEST_BYTES)
+                && let Some(fetched) = cursor.next(end)?
+            {
+                taken += fetched.len();
+                batches.push(Bytes::copy_from_slice(fetched.bytes()));
+            }
+            // What was passed over here another node may have.
+            match cursor.take_skipped().is_empty() {
+                true => Ok(Portion::Some { log: log.start()..log.end(), next: cursor.position(), batches }),
+                false => Ok(Portion::Elsewhere),
+            }
+        };
+        match blocking(read) {
+            Err(Error::OffsetOutOfRange { first, end, .. }) => Portion::OutOfRange(first..end),
+            read => read.unwrap_or(Portion::Elsewhere),
+        }
+    }
+
+    /// Who decides on a partition.
+    fn raft_of(&self, partition: &Partition) -> Option<&Raft> {
+        self.rafts().get(partition.replicated()?.shard as usize)
+    }
+
+    /// Whether this node has everything of a partition that was ever acked: it leads, and most others say so, too.
+    async fn is_current(&self, partition: &Partition) -> bool {
+        let Some(raft) = self.raft_of(partition) else { return false };
+        raft.metrics().borrow().state == ServerState::Leader
+            && timeout(TRY, raft.ensure_linearizable()).await.is_ok_and(|asked| asked.is_ok())
+    }
+
+    fn tell<T>(&self, at: RawPlace, answer: impl FnOnce(&Arc<Log>) -> Result<T>) -> Result<Told<T>, Fault> {
+        let (_, log) = self.served(at)?;
+        let answer = answer(&log).map_err(refused)?;
+        Ok(Told { log: log.start()..log.end(), answer })
+    }
+}

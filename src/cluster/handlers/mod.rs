@@ -1,0 +1,4 @@
+//! Handlers for RPCs from other nodes and from cluster clients.
+
+pub(crate) mod client;
+pub(crate) mod node;

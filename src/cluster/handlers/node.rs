@@ -1,0 +1,332 @@
+//! What a node answers the others.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::raft::AppendEntriesRequest;
+use tokio::sync::RwLockReadGuard;
+use tokio::time::timeout;
+
+use crate::broker::group::remote::member_messages::Refused;
+use crate::broker::partition::Partition;
+use crate::broker::partition::replication::Place;
+use crate::cluster::node::Node;
+use crate::cluster::node::identity::Identity;
+use crate::cluster::protocol::node::{
+    Batch, Charter, FEATURE_LEVEL, Fault, Greeting, HAUL, Installed, Outline, Replica, Request, TRY, decode, encode,
+};
+use crate::cluster::protocol::snapshot_chunk::Piece;
+use crate::cluster::raft::command::{Item, RawPlace, place, raw};
+use crate::cluster::raft::log_store::REQUEST_BYTES;
+use crate::cluster::raft::runtime::blocking;
+use crate::cluster::raft::snapshot::Checkpoint;
+use crate::cluster::raft::state_machine::{Supplier, snapshot};
+use crate::cluster::raft::{Raft, ShardId, Types, Vote};
+use crate::cluster::rpc::Lane;
+use crate::cluster::rpc::transport::BoxFuture;
+use crate::common::error::{Error, Result};
+use crate::common::types::{Offset, Timestamp};
+use crate::log::Cursor;
+use crate::log::writer::Appending;
+
+/// How long entries wait for a replica that has too much to apply. They take room on a connection that other shards need.
+const BACKLOG_WAIT: Duration = Duration::from_secs(1);
+
+impl Node {
+    /// Answers another node, or a visitor.
+    pub(crate) async fn answer(self: Arc<Self>, is_visitor: bool, request: Vec<u8>) -> Vec<u8> {
+        let refuse = |reason: &str| encode(&Err::<(), Fault>(Fault::Refused(reason.into())));
+        let Some(request) = decode::<Request>(&request) else { return refuse("the request is none of this release") };
+        if is_visitor && !request.is_for_visitors() {
+            return refuse("only a node may ask for that"); // V-1
+        }
+        if (is_visitor || matches!(request, Request::Join { .. })) && self.is_recovering() {
+            return Vec::new();
+        }
+        match request {
+            // Who is not ready has no answer: it is as if it were not there.
+            Request::Append { replica, request, has_majority } => {
+                self.follow(replica, request, has_majority).await.unwrap_or_default()
+            }
+            Request::Vote(replica, request) => match self.replica(replica) {
+                Some(raft) => encode(&self.vote(raft, replica, request).await),
+                None => Vec::new(),
+            },
+            Request::Install { replica, vote, piece, from } => {
+                encode(&self.take_piece(replica, vote, piece, &from).await)
+            }
+            Request::Propose(shard, command) => encode(&self.propose_here(shard, command).await),
+            Request::Fetch { place, until, after, .. } if self.was_deleted(place, after) => {
+                encode(&Ok::<_, Fault>([Batch::none_before(until)].as_slice()))
+            }
+            Request::Fetch { place, from, until, .. } => encode(&blocking(|| self.fetch(place, from, until))),
+            Request::Refetch { place, from, until } => encode(&blocking(|| self.refetch(place, from, until))),
+            Request::Hail(_) => encode(&self.greeting()),
+            Request::Found { charter, founders } => encode(&self.take_place(charter, founders)),
+            Request::Join { name, address, attempt } => encode(&self.let_in(name, address, attempt).await),
+            Request::Decide(item) => {
+                let decided = self.decide(0, item).await;
+                encode(&decided.map_err(|error| Fault::Refused(error.to_string())))
+            }
+            Request::Sit { seat, group, spec, arrival } => {
+                encode(&self.waiting(|| self.seats().sit(self.groups(), seat, &group, spec, arrival)).await)
+            }
+            // The other nodes may have elected a coordinator that gives this member's partitions away.
+            Request::Call { .. } if self.leads(0) && !self.is_in_touch(0) => Vec::new(),
+            Request::Call { seat, call, hold_ms } => {
+                let answering = async {
+                    if !self.seats().is_taken(seat) {
+                        self.waiting(|| self.seats().resume(self.groups(), seat, &call)).await?;
+                    }
+                    self.seats().answer(seat, &call, hold_ms).await
+                };
+                encode(&answering.await)
+            }
+            Request::Rise(seat) => {
+                self.waiting(|| self.seats().rise(self.groups(), seat)).await;
+                encode(&())
+            }
+            Request::Lead { shard, last } => encode(&self.take_over(shard, last).await),
+            Request::LetGo(replica, vote) => {
+                self.let_go(replica, vote).await;
+                encode(&())
+            }
+            Request::Visit(visit) => self.receive(visit).await,
+            Request::Inquire(inquiry) => {
+                encode(&self.waiting(|| self.broker().look_into(&inquiry).map_err(Refused::from)).await)
+            }
+            Request::Last(shard) => encode(&self.last_decided(shard).await),
+            Request::Outline(replica) => encode(&blocking(|| self.describe(replica))),
+            Request::Applied { node, name, from } => {
+                if !self.is(node) && name == self.config().name {
+                    self.note_missed_by(from);
+                }
+                encode(&(self.applied(node), FEATURE_LEVEL))
+            }
+            Request::Standing { place, ids, epoch } => encode(&self.standing(place, &ids, epoch).await),
+            Request::HasLeft(node) => encode(&self.ledger().is_some_and(|ledger| ledger.members().has_forgotten(node))),
+        }
+    }
+
+    /// A replica, if it is this node's that is meant.
+    pub(crate) fn replica(&self, Replica { shard, node }: Replica) -> Option<&Raft> {
+        self.rafts().get(shard as usize).filter(|_| self.is(node))
+    }
+
+    /// Takes a leader's entries, and answers once they are on the disk (S-1).
+    async fn follow(
+        &self,
+        replica: Replica,
+        request: AppendEntriesRequest<Types>,
+        has_majority: bool,
+    ) -> Option<Vec<u8>> {
+        let raft = self.replica(replica)?;
+        if !request.entries.is_empty() {
+            timeout(BACKLOG_WAIT, self.until_backlog_is_short(raft, replica.shard)).await.ok()?;
+        }
+        let last = request.entries.last().map(|last| last.log_id).or(request.prev_log_id);
+        let response = raft.append_entries(request).await;
+        if has_majority {
+            self.note_led(replica.shard);
+        }
+        if let Some(last) = last.filter(|_| !seeded_bug!("cluster_log_not_synced")) {
+            self.taken_up().wal.until_synced(replica.shard, last.index).await.ok()?;
+        }
+        Some(encode(&response))
+    }
+
+    /// The engine keeps all that is committed in memory until it is applied, however long that takes.
+    async fn until_backlog_is_short(&self, raft: &Raft, shard: ShardId) {
+        let (old, applied) = (self.taken_up().wal.last_old(shard), self.shard(shard).ledger.applied());
+        if applied.index() < old
+            && let Ok(Some(committed)) = raft.with_raft_state(|state| state.committed).await
+        {
+            applied.until(old.min(committed.index)).await;
+        }
+    }
+
+    fn describe(&self, replica: Replica) -> Option<Outline> {
+        self.replica(replica)?;
+        // One that is cut off believes that it leads.
+        let is_in_touch = self.is_in_touch(replica.shard);
+        let (outline, partitions) = (self.own_outline(replica.shard), self.partitions_of(replica.shard));
+        let offsets =
+            partitions.iter().map(|partition| partition.log()).map(|log| (raw(log.place()), log.start()..log.end()));
+        Some(Outline { leader: outline.leader.filter(|_| is_in_touch), offsets: offsets.collect(), ..outline })
+    }
+
+    fn take_place(&self, charter: Charter, founders: Vec<(String, String)>) -> Result<(), Fault> {
+        let accepted = self.accept(Identity { founders, ..Identity::new(charter.clone()) });
+        let accepted = accepted.map_err(|error| Fault::Refused(error.to_string()))?;
+        let is_it = (accepted.cluster, accepted.node) == (charter.cluster, charter.node);
+        if is_it { Ok(()) } else { Err(Fault::Refused("this node has a place already".into())) }
+    }
+
+    async fn let_in(&self, name: String, address: String, attempt: u64) -> Result<Charter, Fault> {
+        let identity = self.accepted().ok_or(Fault::NotReady)?;
+        let members = self.ledger().ok_or(Fault::NotReady)?.members();
+        if let Some((id, member)) = members.all.iter().find(|(_, member)| member.name == name)
+            && member.address != address
+            && let Some(greeting) =
+                self.ask::<Greeting>(&member.address, Lane::Control, &Request::Hail(self.greeting()), TRY).await
+            && greeting.node == *id
+        {
+            return Err(Fault::Refused(format!(
+                "a member named {name:?} answers at {}: give this node another name, or close that one first",
+                member.address
+            )));
+        }
+        let node = self.decide(0, Item::Enrol { name, address, attempt }).await;
+        let node = node.map_err(|error| Fault::Refused(error.to_string()))?;
+        Ok(Charter { cluster: identity.cluster, shards: identity.shards, node })
+    }
+
+    /// Whether a topic that was made by an entry of the first shard is gone. Who asks for its records is yet to hear that,
+    /// and would wait for them for ever.
+    fn was_deleted(&self, at: RawPlace, made_by: u64) -> bool {
+        self.ledger()
+            .is_some_and(|first| first.applied().index() >= made_by && first.catalog().name_of(place(at).0).is_none())
+    }
+
+    fn fetch(&self, at: RawPlace, from: Offset, until: Offset) -> Result<Vec<Batch>, Fault> {
+        let fetch = || -> Result<Vec<Batch>> {
+            let partition = self.registry().partition(place(at))?;
+            let log = &partition.local_log();
+            let mut cursor = Cursor::new(Arc::clone(log), from.max(log.start()));
+            // Once: what is appended meanwhile must not pass for a gap.
+            let end = log.end();
+            let (mut batches, mut bytes) = (Vec::new(), 0);
+            while bytes < REQUEST_BYTES {
+                let fetched = match cursor.next(until.min(end)) {
+                    // What lies before it may be just what the other one lacks.
+                    Err(Error::Damaged(_)) if !batches.is_empty() => None,
+                    fetched => fetched?,
+                };
+                let Some(fetched) = fetched else { break };
+                bytes += fetched.len();
+                batches.push(Batch {
+                    base: fetched.base_offset(),
+                    end: fetched.end_offset(),
+                    max_timestamp: fetched.batch()?.header().max_timestamp.0,
+                    bytes: fetched.bytes().to_vec().into(),
+                });
+            }
+            // It was discarded meanwhile: what was not found is no gap.
+            if log.is_superseded() {
+                return Err(Error::Closed { what: "the replica" });
+            }
+            // That nothing is left up to there is an answer, too.
+            if batches.is_empty() && until <= end {
+                batches.push(Batch::none_before(until));
+            }
+            Ok(batches)
+        };
+        fetch().map_err(|error| Fault::Refused(error.to_string()))
+    }
+
+    fn refetch(&self, at: RawPlace, from: Offset, until: Offset) -> Result<Vec<Batch>, Fault> {
+        let batches = self.fetch(at, from, until)?;
+        let has_all = self.registry().partition(place(at)).is_ok_and(|partition| partition.local_log().start() <= from);
+        if has_all { Ok(batches) } else { Err(Fault::Refused(format!("the log begins behind offset {from}"))) }
+    }
+
+    async fn take_piece(&self, replica: Replica, vote: Vote, piece: Piece, from: &str) -> Installed {
+        let raft = self.replica(replica).ok_or("the shard is not here")?;
+        let Some(whole) = self.shard(replica.shard).shipment.lock().take(piece)? else { return Ok(None) };
+        let checkpoint = decode(&whole).ok_or("the checkpoint is none of this release")?;
+        let _writing = self.catch_up_to(replica.shard, &checkpoint, from).await.map_err(|error| error.to_string())?;
+        raft.install_full_snapshot(vote, snapshot(checkpoint)).await.map(Some).map_err(|error| error.to_string())
+    }
+
+    /// Fetches the records that another node's checkpoint speaks of. They are not discarded while what it gives is held.
+    async fn catch_up_to(
+        &self,
+        shard: ShardId,
+        checkpoint: &Checkpoint,
+        from: &str,
+    ) -> Result<RwLockReadGuard<'_, ()>> {
+        let ledger = &self.shard(shard).ledger;
+        blocking(|| ledger.list_ahead(checkpoint))?;
+        if shard != 0 {
+            self.shard(0).ledger.applied().until(checkpoint.after).await;
+        }
+        let writing = ledger.writing().await;
+        for point in &checkpoint.partitions {
+            let at = place(point.place);
+            match blocking(|| self.registry().partition(at)) {
+                // The first shard is further here.
+                Err(Error::UnknownTopic { .. } | Error::TopicDeleted { .. }) => {}
+                partition => self.catch_up(&*partition?, at, point.end, from).await?,
+            }
+        }
+        Ok(writing)
+    }
+
+    /// Takes over the records of a partition that this node misses up to `end`.
+    async fn catch_up(&self, partition: &Partition, at: Place, end: Offset, from: &str) -> Result<()> {
+        let (at, first) = (raw(at), &self.shard(0).ledger);
+        while partition.local_log().end() < end {
+            // After a start the topic may be younger than any entry that is known.
+            let is_decided = first.catalog().name_of(place(at).0).is_some();
+            let after =
+                first.catalog().horizon().or(is_decided.then(|| first.applied().index() + 1)).unwrap_or(u64::MAX);
+            let request = Request::Fetch { place: at, from: partition.local_log().end(), until: end, after };
+            let fetched: Option<Result<Vec<Batch>, Fault>> = self.ask(from, Lane::Bulk, &request, HAUL).await;
+            let batches = fetched.transpose().map_err(|fault| Error::Unsupported { what: fault.to_string() })?;
+            let batches = batches.filter(|batches| !batches.is_empty()).ok_or_else(|| self.proposals().late())?;
+            self.throttle(batches.iter().map(|batch| batch.bytes.len()).sum()).await;
+            blocking(|| {
+                batches.into_iter().try_for_each(|Batch { base, end, max_timestamp, bytes }| {
+                    let (mut bytes, count) = (Vec::from(bytes), (end - base) as u32);
+                    let max_timestamp = Timestamp(max_timestamp);
+                    partition.copy(base..end, Appending { bytes: &mut bytes, count, max_timestamp })
+                })
+            })?;
+        }
+        Ok(())
+    }
+}
+
+impl Supplier for Node {
+    fn supply(&self, partition: Arc<Partition>, place: Place, end: Offset) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            if self.is_recovering() {
+                return blocking(|| partition.skip_to(end)).is_ok();
+            }
+            for (_, member) in self.members().into_iter().filter(|(id, _)| !self.is(*id)) {
+                if self.catch_up(&partition, place, end, &member.address).await.is_ok() {
+                    return true;
+                }
+            }
+            false
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::broker::Broker;
+    use crate::cluster::config::Cluster;
+    use crate::common::record::Record;
+    use crate::platform::fs::Simulated;
+    use crate::platform::fs::simulated::{Fault as DiskFault, FaultKind, OpKind};
+
+    /// Who had asked took that for a gap of compaction's, and counted as complete without the records.
+    #[test]
+    fn a_replica_that_is_being_discarded_does_not_say_that_nothing_is_left() {
+        let disk = Simulated::memory();
+        let broker = Broker::builder().fs(disk.clone()).data_dir("/data").min_free_bytes(0);
+        let broker = broker.cluster(Cluster::new("a", "127.0.0.1:0").insecure()).open().expect("a node");
+        let orders = broker.topic("orders").create().expect("made");
+        orders.producer().expect("a producer").send(Record::new("paid")).expect("sent");
+        // Until the node writes no files of its own any more.
+        let is_settled = || disk.read_file("/data/cluster/shard-0").is_ok();
+        while !is_settled() {
+            std::thread::yield_now();
+        }
+        disk.fail(DiskFault::once(FaultKind::Eio).only(OpKind::Remove));
+        orders.partition(0).expect("there").discard().expect_err("it stops halfway");
+        let fetched = broker.cluster().expect("a cluster").node().expect("a member").fetch((orders.id().0, 0), 0, 1);
+        assert!(fetched.is_err(), "{fetched:?}");
+    }
+}

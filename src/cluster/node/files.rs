@@ -1,0 +1,85 @@
+//! Checks that the files in a node's `cluster/` directory are intact and belong together.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::broker::topic::handle::CLUSTER;
+use crate::clients::inspect::{Directory, Seen};
+use crate::cluster::node::identity::Identity;
+use crate::cluster::raft::snapshot::Checkpoint;
+use crate::cluster::raft::wal::{NAME, Note};
+use crate::cluster::raft::{LogId, ShardId};
+use crate::common::error::{Error, Result};
+use crate::common::types::{TopicId, TopicName, TopicPartition};
+use crate::platform::fs::Fs;
+use crate::storage::control_file::Owner;
+
+/// Refuses a shard's checkpoint that is corrupt, or that is older than the start of the shard's Raft log (F-28).
+///
+/// Entries are purged only after a checkpoint covers them. Without that checkpoint nothing has their effect.
+pub(crate) fn check_checkpoint(fs: &dyn Fs, dir: &Path, shard: ShardId, purged: Option<LogId>) -> Result<()> {
+    let applied = Checkpoint::read_in(fs, dir, shard)?.applied;
+    if applied.map(|applied| applied.index) >= purged.map(|purged| purged.index) {
+        return Ok(());
+    }
+    let reason = format!(
+        "`{CLUSTER}/shard-{shard}` is missing or outdated; start the node with an empty directory, and it copies the data \
+         from the other nodes"
+    );
+    Err(Error::NotADataDirectory { path: dir.into(), reason })
+}
+
+impl Directory {
+    /// Checks the identity, the Raft log and the shard checkpoints of a cluster node, as the node does when it starts.
+    /// Does nothing for the directory of a single broker.
+    ///
+    /// # Errors
+    /// The error that the node would return: [`Error::Damaged`] for its Raft log, [`Error::NotADataDirectory`] for
+    /// another file; [`Error::UnsupportedVersion`], [`Error::Io`].
+    pub fn check_node(&self) -> Result<()> {
+        let (fs, dir) = self.location();
+        // Before its first start a node has no log.
+        let Some(identity) = Identity::read_in(fs, dir)?.filter(|identity| identity.incarnation > 0) else {
+            return Ok(());
+        };
+        let name = TopicPartition { topic: TopicName::new(NAME)?, partition: 0 };
+        let (mut purged, mut damaged) = (BTreeMap::new(), None);
+        self.read_log(dir.join(CLUSTER).join("log"), &name, Owner { topic: TopicId(0), partition: 0 }, &mut |seen| {
+            match seen {
+                Seen::Record(record) => {
+                    if let Ok((shard, Note::Purged(last))) = postcard::from_bytes::<(ShardId, Note)>(record.value()) {
+                        purged.insert(shard, last);
+                    }
+                }
+                Seen::Damage(damage) => _ = damaged.get_or_insert(damage),
+            }
+            ControlFlow::Continue(())
+        })?;
+        if let Some(damage) = damaged {
+            return Err(Error::Damaged(Arc::new(damage)));
+        }
+        (0..identity.shards).try_for_each(|shard| check_checkpoint(fs, dir, shard, purged.get(&shard).copied()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::CommittedLeaderId;
+
+    use super::*;
+    use crate::broker::Broker;
+
+    #[test]
+    fn checkpoint_must_cover_the_purged_entries() {
+        let broker = Broker::in_memory().expect("opened");
+        let home = broker.registry().home();
+        let id = |index| Some(LogId::new(CommittedLeaderId::new(1, 1), index));
+        let is_accepted = |purged| check_checkpoint(&*home.fs, &home.dir, 0, purged).is_ok();
+        assert_eq!([None, id(0)].map(is_accepted), [true, false], "without a file");
+        home.make_dir(&home.dir.join(CLUSTER)).expect("created");
+        Checkpoint { applied: id(7), ..Checkpoint::default() }.write(home, 0).expect("written");
+        assert_eq!([None, id(7), id(8)].map(is_accepted), [true, true, false]);
+    }
+}

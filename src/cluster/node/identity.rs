@@ -1,0 +1,150 @@
+//! Who a node is: the file without which it would be another one.
+//!
+//! `cluster/identity` is text, one fact a line, written as a whole under another name and then renamed (F-27). It is
+//! written once before the node acts as a member, and at each start: who asks after a restart is told apart from who
+//! asked before it.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+
+use crate::broker::partition::producer_state::snapshot::replace_file;
+use crate::broker::topic::handle::{CLUSTER, Home, IDENTITY};
+use crate::cluster::protocol::node::Charter;
+use crate::cluster::raft::{NodeId, ShardId};
+use crate::common::error::{Error, Result};
+use crate::platform::fs::Fs;
+
+const FIRST_LINE: &str = "headwater cluster "; // F-27: followed by the version
+const VERSION: u32 = 2; // F-18
+
+/// Who a node is.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Identity {
+    pub(crate) cluster: u128,
+    pub(crate) node: NodeId,
+    /// How many groups decide in this cluster; it stays so.
+    pub(crate) shards: u32,
+    /// Higher at each start.
+    pub(crate) incarnation: u64,
+    /// Its cluster is to have no other node, and its recovery is not over.
+    pub(crate) is_alone: bool,
+    /// The shards that it reads from other nodes: what it has of their records may be a part, or nothing.
+    pub(crate) remote: BTreeSet<ShardId>,
+    /// Those with whom it founds the cluster, by name and address, in the order of their ids; empty once that is done.
+    pub(crate) founders: Vec<(String, String)>,
+}
+
+impl Identity {
+    /// A node with a place in a cluster.
+    pub(crate) fn new(Charter { cluster, shards, node }: Charter) -> Self {
+        Self { cluster, node, shards, incarnation: 0, is_alone: false, remote: BTreeSet::new(), founders: Vec::new() }
+    }
+
+    /// Who this node is, if it is anybody.
+    ///
+    /// # Errors
+    /// [`Error::NotADataDirectory`] if the file makes no sense, [`Error::UnsupportedVersion`], [`Error::Io`].
+    pub(crate) fn read(home: &Home) -> Result<Option<Self>> {
+        Self::read_in(&*home.fs, &home.dir)
+    }
+
+    /// Reads it from a data directory that need not be open.
+    pub(crate) fn read_in(fs: &dyn Fs, dir: &Path) -> Result<Option<Self>> {
+        let path = dir.join(CLUSTER).join(IDENTITY);
+        let bytes = match fs.read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            bytes => bytes.map_err(|error| Error::io("read", &path, error))?,
+        };
+        let refuse = || Error::NotADataDirectory {
+            path: path.clone(),
+            reason: "it does not say who this node is; restore it, or remove the directory and join as a new one"
+                .into(),
+        };
+        let text = String::from_utf8(bytes).map_err(|_| refuse())?;
+        let version = text.lines().next().and_then(|line| line.strip_prefix(FIRST_LINE)).ok_or_else(refuse)?;
+        match version.parse::<u32>() {
+            Ok(1..=VERSION) => parse(&text).map(Some).ok_or_else(refuse),
+            Ok(found) => Err(Error::UnsupportedVersion { path, found, supported: VERSION }),
+            Err(_) => Err(refuse()),
+        }
+    }
+
+    /// Writes it, durably.
+    ///
+    /// # Errors
+    /// [`Error::Io`], [`Error::StorageFull`].
+    pub(crate) fn write(&self, home: &Home) -> Result<()> {
+        let dir = home.dir.join(CLUSTER);
+        home.make_dir(&dir)?;
+        replace_file(&*home.fs, &dir, "identity.new", &dir.join(IDENTITY), print(self).as_bytes())
+    }
+}
+
+fn print(identity: &Identity) -> String {
+    let Identity { cluster, node, shards, incarnation, is_alone, remote, founders } = identity;
+    let mut text =
+        format!("{FIRST_LINE}{VERSION}\ncluster {cluster:032x}\nnode {node}\nshards {shards}\nstart {incarnation}\n");
+    if *is_alone {
+        text += "alone\n";
+    }
+    for shard in remote {
+        text += &format!("remote {shard}\n");
+    }
+    for (name, address) in founders {
+        text += &format!("founder {name} {address}\n");
+    }
+    let crc = crc32fast::hash(text.as_bytes());
+    text + &format!("crc32 {crc:08x}\n")
+}
+
+fn parse(text: &str) -> Option<Identity> {
+    let (body, last) = text.split_at(text.strip_suffix('\n')?.rfind('\n')? + 1);
+    if last != format!("crc32 {:08x}\n", crc32fast::hash(body.as_bytes())) {
+        return None;
+    }
+    let mut lines = body.lines().skip(1).peekable();
+    let mut next = |name: &str| lines.next()?.strip_prefix(name)?.strip_prefix(' ');
+    let cluster = u128::from_str_radix(next("cluster")?, 16).ok()?;
+    let (node, shards, incarnation) =
+        (next("node")?.parse().ok()?, next("shards")?.parse().ok()?, next("start")?.parse().ok()?);
+    let is_alone = lines.next_if_eq(&"alone").is_some();
+    let remote = std::iter::from_fn(|| lines.next_if(|line| line.starts_with("remote ")));
+    let remote = remote.map(|line| line.split_once(' ')?.1.parse().ok()).collect::<Option<_>>()?;
+    let founder = |line: &str| {
+        let (name, address) = line.strip_prefix("founder ")?.split_once(' ')?;
+        Some((name.to_string(), address.to_string()))
+    };
+    let founders = lines.map(founder).collect::<Option<_>>()?;
+    Some(Identity { cluster, node, shards, incarnation, is_alone, remote, founders })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_is_who_it_was_and_no_changed_byte_makes_it_another() {
+        let founders = vec![("a".to_string(), "10.0.0.1:7400".to_string()), ("b".into(), "b.example:1".into())];
+        let identity = Identity {
+            cluster: 7 << 90,
+            node: 3,
+            shards: 6,
+            incarnation: 41,
+            is_alone: true,
+            remote: [4].into(),
+            founders,
+        };
+        let text = print(&identity);
+        let expected = "headwater cluster 2\ncluster 000000001c0000000000000000000000\nnode 3\nshards 6\nstart 41\nalone\n\
+                        remote 4\nfounder a 10.0.0.1:7400\nfounder b b.example:1\ncrc32 ";
+        assert_eq!(text.rsplit_once(' ').map(|(text, _)| text), expected.strip_suffix(' ')); // F-27
+        assert_eq!(parse(&text), Some(identity));
+        for at in 0..text.len() {
+            let mut bytes = text.clone().into_bytes();
+            bytes[at] ^= 1;
+            let changed = String::from_utf8(bytes).expect("ASCII stays ASCII");
+            assert_eq!(parse(&changed), None, "byte {at}");
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! The named producers of a cluster: one table for all nodes, kept in a [journal](crate::broker::state_store::changelog) that each claims when it
+//! has something to change there.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use crate::broker::partition::producer_state::ids::{Identity, Keeper, Table, parse_producer, print_producer};
+use crate::broker::state_store::changelog::{Change, Journal, Strange};
+use crate::broker::topic::registry::Registry;
+use crate::common::error::{Error, Result};
+use crate::common::types::TopicId;
+use crate::platform::sync::plain::Mutex;
+
+/// The internal topic: its values are the lines of F-19.
+const TOPIC: &str = "__producers";
+/// Of the value that says what the next id is; the value of a name has its topic and name as its key.
+const NEXT: &str = "next";
+
+/// The table, as this node knows it.
+#[derive(Debug)]
+pub(crate) struct Producers {
+    registry: Arc<Registry>,
+    /// `None` until it is wanted, and once another node has changed it. Held while a change is decided.
+    kept: Mutex<Option<Kept>>,
+}
+
+#[derive(Debug)]
+struct Kept {
+    journal: Journal,
+    table: Table,
+}
+
+impl Producers {
+    pub(crate) fn new(registry: &Arc<Registry>) -> Self {
+        Self { registry: Arc::clone(registry), kept: Mutex::new(None) }
+    }
+
+    fn read(&self) -> Result<Kept> {
+        let mut table = Table::new(self.registry.home().fs.random());
+        let journal = Journal::open(&self.registry, TOPIC, |_, value| {
+            let line = value.and_then(|value| std::str::from_utf8(value).ok());
+            let read = line.and_then(|line| match line.strip_prefix("next ") {
+                Some(next) => next.parse().ok().map(|next| table.next = next),
+                None => parse_producer(line).map(|(name, identity)| _ = table.names.insert(name, identity)),
+            });
+            read.ok_or(Strange::Malformed("it does not name a producer"))
+        })?;
+        // Topics that are gone have taken their names with them.
+        let topics = self.registry.ids();
+        table.names.retain(|(topic, _), _| topics.contains(topic));
+        Ok(Kept { journal, table })
+    }
+}
+
+impl Keeper for Producers {
+    fn change(&self, change: &mut dyn FnMut(&mut Table) -> Result<()>) -> Result<()> {
+        let mut slot = self.kept.lock();
+        loop {
+            let Kept { journal, table } = match &mut *slot {
+                Some(kept) => kept,
+                none => none.insert(self.read()?),
+            };
+            let mut after = table.clone();
+            change(&mut after)?;
+            let news = after.names.iter().filter(|(name, identity)| table.names.get(*name) != Some(*identity));
+            let news = news.map(|((topic, name), identity)| (*topic, name.as_str(), identity));
+            // The next id also where it is the same: that this is noted shows that nobody else has changed anything.
+            let changes = notes(after.next, news);
+            match journal.append(changes).and_then(|end| journal.sync_to(end)) {
+                Ok(()) => {
+                    *table = after;
+                    if journal.is_mostly_old(table.names.len() + 1) {
+                        let all =
+                            || table.names.iter().map(|((topic, name), identity)| (*topic, name.as_str(), identity));
+                        // A failure is met again later, and harms nothing until then.
+                        let _ = journal
+                            .rewrite(|| journal.append(notes(table.next, all())).map(|_| ControlFlow::Break(())));
+                    }
+                    return Ok(());
+                }
+                Err(Error::NotCoordinator { .. }) => *slot = None,
+                Err(error) => {
+                    *slot = None;
+                    return Err(error);
+                }
+            }
+        }
+    }
+}
+
+fn notes<'a>(next: i64, names: impl Iterator<Item = (TopicId, &'a str, &'a Identity)>) -> Vec<Change> {
+    let note = |key: String, value: String| Change { key: key.into_bytes(), value: Some(value.into_bytes()) };
+    let names =
+        names.map(|(topic, name, identity)| note(format!("{topic} {name}"), print_producer(topic, name, identity)));
+    names.chain([note(NEXT.into(), format!("{NEXT} {next}"))]).collect()
+}

@@ -1,0 +1,134 @@
+//! The way of a command to the leader of its shard, and of the decision back.
+
+use std::time::Duration;
+
+use openraft::error::ClientWriteError;
+use openraft::raft::AppendEntriesRequest;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::cluster::node::Node;
+use crate::cluster::protocol::node::{Fault, Proposed, Request, TRY, try_with};
+use crate::cluster::raft::command::{Command, Decided, Item};
+use crate::cluster::raft::{LogId, NodeId, ShardId, Vote};
+use crate::cluster::rpc::Lane;
+use crate::common::error::Result;
+use crate::net::task::unless;
+
+/// How long to wait where nobody leads.
+const PAUSE: Duration = Duration::from_millis(20);
+
+impl Node {
+    /// Has something decided, and waits for it as a task.
+    ///
+    /// # Errors
+    /// Why it was refused, or that no majority has decided in time.
+    pub(crate) async fn decide(&self, shard: ShardId, item: Item) -> Result<u64> {
+        self.proposals().ask(shard, item).wait().await
+    }
+
+    /// Has a shard's leader decide on a command, whoever that is by then; with the entry's id.
+    pub(crate) async fn have_decided(
+        &self,
+        shard: ShardId,
+        command: Command,
+        late: Instant,
+    ) -> Result<(LogId, Decided)> {
+        while Instant::now() < late {
+            let proposed = match self.leader_of(shard) {
+                None => None,
+                Some(leader) => {
+                    // One that is gone, or cut off, may never say so.
+                    let is_other = |other: NodeId| (other != leader).then_some(());
+                    let overtaken = self.shifts().until(|| self.leader_of(shard).and_then(is_other));
+                    let proposing = unless(overtaken, self.propose_to(leader, shard, command.clone()));
+                    timeout_at(late.max(Instant::now() + TRY), proposing).await.ok().flatten().flatten()
+                }
+            };
+            match proposed {
+                Some(Ok((entry, decided))) => {
+                    self.learn_committed(shard, entry).await;
+                    return Ok((entry, decided));
+                }
+                Some(Err(_)) | None => sleep(PAUSE).await,
+            }
+        }
+        Err(self.proposals().late())
+    }
+
+    async fn propose_to(&self, leader: NodeId, shard: ShardId, command: Command) -> Option<Proposed> {
+        if self.is(leader) {
+            return Some(self.propose_here(shard, command).await);
+        }
+        let patience = try_with(command.weight());
+        self.ask(&self.address_of(shard, leader)?, Lane::Bulk, &Request::Propose(shard, command), patience).await
+    }
+
+    /// Tells the replica here that an entry is committed, as its leader will a little later: who has sent waits for it.
+    async fn learn_committed(&self, shard: ShardId, entry: LogId) {
+        let (wal, vote) = (&self.taken_up().wal, Vote::new_committed(entry.leader_id.term, entry.leader_id.node_id));
+        let follows = !self.is(vote.leader_id.node_id) && wal.vote(shard) == Some(vote);
+        const BEHIND_MAX: u64 = 16;
+        let applied = self.shard(shard).ledger.applied();
+        if follows && wal.extent(shard).last >= Some(entry) && applied.index() + BEHIND_MAX >= entry.index {
+            let news = AppendEntriesRequest {
+                vote,
+                prev_log_id: Some(entry),
+                entries: Vec::new(),
+                leader_commit: Some(entry),
+            };
+            let learning = async {
+                let _ = self.rafts()[shard as usize].append_entries(news).await;
+                // Senders that were woken before would fall asleep once more.
+                applied.until(entry.index).await;
+            };
+            // A replica that waits for its disk holds up no answer.
+            let _ = timeout(PAUSE, learning).await;
+        }
+    }
+
+    /// Has this node decide, if it leads.
+    pub(crate) async fn propose_here(&self, shard: ShardId, command: Command) -> Proposed {
+        let raft = self.rafts().get(shard as usize).ok_or(Fault::NotReady)?;
+        let patience = try_with(command.weight());
+        let written = async {
+            let written = {
+                let _open = self.shard(shard).gate.read().await; // H-1
+                raft.client_write_ff(command).await
+            };
+            written.ok()?.await.ok()
+        };
+        match timeout(patience, written).await {
+            Ok(Some(Ok(written))) => Ok((written.log_id, written.data)),
+            Ok(Some(Err(ClientWriteError::ForwardToLeader(forward)))) => Err(Fault::NotLeader(forward.leader_id)),
+            Ok(Some(Err(ClientWriteError::ChangeMembershipError(_))) | None) | Err(_) => Err(Fault::NotReady),
+        }
+    }
+
+    /// Waits until this node has done everything that the first shard had decided when it was asked. Whether it has.
+    pub(crate) async fn keep_up(&self) -> bool {
+        let Some(leader) = self.rafts()[0].metrics().borrow().current_leader else { return false };
+        let last = match self.is(leader) {
+            true => self.last_decided(0).await.ok(),
+            false => match self.address_of(0, leader) {
+                Some(address) => {
+                    let last: Option<Result<u64, Fault>> =
+                        self.ask(&address, Lane::Control, &Request::Last(0), TRY).await;
+                    last.and_then(Result::ok)
+                }
+                None => None,
+            },
+        };
+        let Some(last) = last else { return false };
+        timeout(TRY, self.shard(0).ledger.applied().until(last)).await.is_ok() && self.is_complete(0)
+    }
+
+    /// The last that a shard has decided, if this node leads it: most nodes are asked whether it still does.
+    pub(crate) async fn last_decided(&self, shard: ShardId) -> Result<u64, Fault> {
+        let raft = self.rafts().get(shard as usize).ok_or(Fault::NotReady)?;
+        match timeout(TRY, raft.get_read_log_id()).await {
+            Ok(Ok((last, _))) => Ok(last.map_or(0, |last| last.index)),
+            Ok(Err(_)) => Err(Fault::NotLeader(None)),
+            Err(_) => Err(Fault::NotReady),
+        }
+    }
+}

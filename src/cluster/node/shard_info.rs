@@ -1,0 +1,114 @@
+//! What a node knows of a shard: from its own replica, or from others where that is not told.
+
+use openraft::ServerState;
+use tokio::time::Instant;
+
+use crate::cluster::node::shard::Shard;
+use crate::cluster::node::{Node, PATIENCE};
+use crate::cluster::protocol::node::{Outline, Replica, Request, TRY};
+use crate::cluster::raft::placement::shard_of;
+use crate::cluster::raft::{NodeId, ShardId};
+use crate::cluster::router::Known;
+use crate::cluster::rpc::Lane;
+
+impl Node {
+    /// Who leads a shard, as far as this node knows.
+    pub(crate) fn leader_of(&self, shard: ShardId) -> Option<NodeId> {
+        let raft = self.rafts().get(shard as usize)?;
+        let heard = self.shard(shard).heard.lock().as_ref().map(|heard| heard.leader);
+        heard.unwrap_or_else(|| raft.metrics().borrow().current_leader)
+    }
+
+    /// A shard as this node knows it, from its replica or from others.
+    pub(crate) fn outline(&self, shard: ShardId) -> Outline {
+        let heard = self.shard(shard).heard.lock().clone();
+        heard.unwrap_or_else(|| self.own_outline(shard))
+    }
+
+    /// The same of all shards, once they run.
+    pub(crate) fn outlines(&self) -> impl Iterator<Item = Outline> {
+        self.shard_ids().map(|shard| self.outline(shard))
+    }
+
+    /// A shard as the replica here knows it, which is not told anything once it was taken out.
+    pub(crate) fn own_outline(&self, shard: ShardId) -> Outline {
+        let (is_complete, metrics) = (self.is_complete(shard), self.rafts()[shard as usize].metrics());
+        let metrics = metrics.borrow();
+        let membership = metrics.membership_config.membership();
+        Outline {
+            node: metrics.id,
+            leader: metrics.current_leader,
+            term: metrics.current_term,
+            voters: membership.voter_ids().collect(),
+            learners: membership.learner_ids().collect(),
+            is_settled: membership.get_joint_config().len() == 1
+                && *metrics.membership_config.log_id() <= metrics.last_applied,
+            applied: metrics.last_applied,
+            is_complete,
+            offsets: Vec::new(),
+        }
+    }
+
+    /// Whether this node serves a shard's records, and lacks none of those that it has applied.
+    pub(crate) fn is_complete(&self, shard: ShardId) -> bool {
+        !self.proposals().line(shard).is_remote() && self.shard(shard).ledger.is_complete()
+    }
+
+    /// Whether this node can serve reads and writes of every partition of a shard. Only then does it count as in sync.
+    pub(crate) fn can_serve(&self, shard: ShardId) -> bool {
+        self.is_complete(shard) && !self.is_short_of_space() && !self.has_unrepaired_segment(shard)
+    }
+
+    /// Whether a partition of the shard has a corrupt segment here that could not be repaired in time.
+    pub(crate) fn has_unrepaired_segment(&self, shard: ShardId) -> bool {
+        let home = self.registry().home();
+        home.workers.suspects.overdue().into_iter().any(|place| {
+            home.meta.name_of(place.0).is_some_and(|name| shard_of(name.as_str(), place, self.rafts().len()) == shard)
+        })
+    }
+
+    /// Goes by what others say of a shard, or by the replica here again.
+    pub(crate) fn set_heard(&self, shard: ShardId, outline: Option<Outline>) {
+        *self.shard(shard).heard.lock() = outline;
+        self.shifts().notify_all();
+    }
+
+    /// Has readers of remote partitions know whom to ask.
+    pub(crate) fn note_routes(&self) {
+        let members = self.members().into_iter().map(|(id, member)| (id, member.address)).collect();
+        let leaders = self.shard_ids().map(|shard| self.leader_of(shard)).collect();
+        self.routes().note(Known { cluster: self.accepted().map_or(0, |identity| identity.cluster), members, leaders });
+    }
+
+    /// How another member's replica of a shard is; `None` if it does not answer.
+    pub(crate) async fn ask_outline(&self, shard: ShardId, node: NodeId) -> Option<Outline> {
+        let request = Request::Outline(Replica { shard, node });
+        self.ask(&self.address_of(shard, node)?, Lane::Control, &request, PATIENCE).await?
+    }
+
+    /// A leader has just spoken to the replica here.
+    pub(crate) fn note_led(&self, shard: ShardId) {
+        *self.shard(shard).led_at.lock() = Some(Instant::now());
+    }
+
+    /// Whether this node hears of what a shard decides: the leader has spoken lately, or if that is itself, most others
+    /// have. To the engine a replica without a vote has its last leader for ever.
+    pub(crate) fn is_in_touch(&self, shard: ShardId) -> bool {
+        let Some(raft) = self.rafts().get(shard as usize) else { return false };
+        let (metrics, Shard { led_at, answered_at, .. }) = (raft.metrics(), self.shard(shard));
+        let (metrics, is_recent) = (metrics.borrow(), |at: &Instant| at.elapsed() < TRY);
+        if metrics.state != ServerState::Leader {
+            return metrics.current_leader.is_some() && led_at.lock().as_ref().is_some_and(is_recent);
+        }
+        // Not as the engine counts: it hears of no heartbeat while entries are on their way.
+        let answered_at = answered_at.lock();
+        let is_there = |id: &&NodeId| **id == metrics.id || answered_at.get(id).is_some_and(is_recent);
+        let quorums = metrics.membership_config.membership().get_joint_config();
+        quorums.iter().all(|voters| voters.iter().filter(is_there).count() > voters.len() / 2)
+    }
+
+    /// Whether this node leads a shard, as far as it knows.
+    pub(crate) fn leads(&self, shard: ShardId) -> bool {
+        self.rafts().get(shard as usize).is_some_and(|raft| raft.metrics().borrow().state == ServerState::Leader)
+    }
+}

@@ -1,0 +1,136 @@
+//! Which members vote in which shard, and which of them leads.
+//!
+//! The first shard's leader works it out from the last one and has it decided, so that nodes of different releases need not
+//! agree on how. The leader of each shard then brings its replicas there.
+
+use serde::{Deserialize, Serialize};
+
+use crate::broker::partition::replication::Place;
+use crate::broker::topic::metadata::Meta;
+use crate::cluster::raft::{NodeId, ShardId};
+use crate::common::types::{TopicName, is_internal};
+
+/// Where the shards are to be.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Placement {
+    /// Voters of a shard, where there are as many members; 0 until the first placement.
+    pub(crate) replication_factor: u32,
+    /// By shard, the preferred leader first. Empty until the first placement.
+    pub(crate) voters: Vec<Vec<NodeId>>,
+}
+
+impl Placement {
+    /// The voters of a shard, the preferred leader first.
+    pub(crate) fn of(&self, shard: ShardId) -> &[NodeId] {
+        self.voters.get(shard as usize).map_or(&[], Vec::as_slice)
+    }
+
+    /// Spreads `shards` evenly over `members`, of which there is one at least, and moves few replicas for it.
+    pub(crate) fn spread(&mut self, members: &[NodeId], shards: usize) {
+        for shard in self.voters.len()..shards {
+            self.voters.push(vec![members[shard % members.len()]]);
+        }
+        self.voters.iter_mut().for_each(|voters| voters.retain(|voter| members.contains(voter)));
+        for shard in 0..shards {
+            while self.voters[shard].len() < self.replication_factor as usize {
+                let free = members.iter().filter(|member| !self.voters[shard].contains(member));
+                let Some(least) = free.min_by_key(|member| self.load(**member)) else { break };
+                self.voters[shard].push(*least);
+            }
+        }
+        while self.move_replica(members).is_some() {}
+        while self.move_leader().is_some() {}
+    }
+
+    /// Moves a replica from the member that has most to the one that has fewest, if that makes it more even.
+    fn move_replica(&mut self, members: &[NodeId]) -> Option<()> {
+        let from = *members.iter().max_by_key(|member| self.load(**member))?;
+        let to = *members.iter().min_by_key(|member| self.load(**member))?;
+        (self.load(from) > self.load(to) + 1).then_some(())?;
+        let open = self.voters.iter_mut().skip(1).filter(|voters| !voters.contains(&to));
+        *open.flatten().find(|voter| **voter == from)? = to;
+        Some(())
+    }
+
+    /// Has another voter lead a shard, if that makes it more even.
+    fn move_leader(&mut self) -> Option<()> {
+        let leads = |member: NodeId| self.voters.iter().filter(|voters| voters[0] == member).count();
+        let (shard, heir) = self.voters.iter().enumerate().rev().find_map(|(shard, voters)| {
+            let heir = (0..voters.len()).min_by_key(|at| leads(voters[*at]))?;
+            (leads(voters[0]) > leads(voters[heir]) + 1).then_some((shard, heir))
+        })?;
+        self.voters[shard].swap(0, heir);
+        Some(())
+    }
+
+    /// How many shards a member has beside the first, of which all have a copy.
+    fn load(&self, member: NodeId) -> usize {
+        self.voters.iter().skip(1).filter(|voters| voters.contains(&member)).count()
+    }
+}
+
+/// Which of so many shards decides on a partition.
+pub(crate) fn shard_of(topic: &str, (id, partition): Place, shards: usize) -> ShardId {
+    if is_internal(topic) || id.is_in_first_shard() {
+        return 0;
+    }
+    // The id is drawn, so its lowest bits are as good as any hash; a topic's partitions go to one after the other.
+    ((id.0 as u64).wrapping_add(u64::from(partition)) % shards.max(1) as u64) as ShardId
+}
+
+/// The partitions that one of so many shards decides on, with the names of their topics.
+pub(crate) fn places_in(meta: &Meta, shard: ShardId, shards: usize) -> impl Iterator<Item = (TopicName, Place)> {
+    let all = meta.topics().into_iter().flat_map(|(name, entry)| {
+        (0..entry.config.partitions).map(move |partition| (name.clone(), (entry.id, partition)))
+    });
+    all.filter(move |(name, place)| shard_of(name.as_str(), *place, shards) == shard)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn placed(members: &[NodeId], shards: usize) -> Placement {
+        let mut placement = Placement { replication_factor: 3, voters: Vec::new() };
+        placement.spread(members, shards);
+        placement
+    }
+
+    #[test]
+    fn a_member_that_joins_gets_its_share_and_nothing_else_moves() {
+        let before = placed(&[1, 2, 3, 4], 11);
+        let mut after = before.clone();
+        after.spread(&[1, 2, 3, 4, 5], 11);
+        assert_eq!(after.load(5), 6);
+        assert_eq!(after.voters.iter().filter(|voters| voters[0] == 5).count(), 2, "{after:?}");
+        for (before, after) in before.voters.iter().zip(&after.voters) {
+            assert!(after.iter().all(|voter| *voter == 5 || before.contains(voter)), "{before:?} became {after:?}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn whoever_comes_and_goes_shards_have_their_voters_evenly_and_stay_there(
+            shards in 1..20_usize,
+            times in prop::collection::vec(prop::collection::btree_set(1..10_u64, 1..9), 1..6),
+        ) {
+            let mut placement = placed(&[1], shards);
+            for members in times.into_iter().map(Vec::from_iter) {
+                placement.spread(&members, shards);
+                for voters in &placement.voters {
+                    let known: BTreeSet<_> = voters.iter().filter(|voter| members.contains(voter)).collect();
+                    prop_assert_eq!([known.len(), voters.len()], [members.len().min(3); 2]);
+                }
+                let loads = || members.iter().map(|member| placement.load(*member));
+                prop_assert!(loads().max() <= loads().min().map(|least| least + 1), "{:?}", placement);
+                let mut again = placement.clone();
+                again.spread(&members, shards);
+                prop_assert_eq!(&again, &placement);
+            }
+        }
+    }
+}

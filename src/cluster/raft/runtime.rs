@@ -1,0 +1,169 @@
+//! Tasks, timers and dice for openraft: tokio's, and dice that fall by a seed where a simulation wants that.
+
+use std::cell::Cell;
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
+use rand::RngCore;
+use tokio::runtime::{Handle, RuntimeFlavor};
+
+use crate::common::error::{Error, Result};
+
+/// Tokio, but for the dice.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Runtime;
+
+impl AsyncRuntime for Runtime {
+    type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
+    type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
+    type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
+    type Instant = <TokioRuntime as AsyncRuntime>::Instant;
+    type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
+    type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
+    type ThreadLocalRng = Dice;
+    type OneshotSender<T: OptionalSend> = <TokioRuntime as AsyncRuntime>::OneshotSender<T>;
+    type OneshotReceiverError = <TokioRuntime as AsyncRuntime>::OneshotReceiverError;
+    type OneshotReceiver<T: OptionalSend> = <TokioRuntime as AsyncRuntime>::OneshotReceiver<T>;
+
+    fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
+    where
+        T: Future + OptionalSend + 'static,
+        T::Output: OptionalSend + 'static,
+    {
+        TokioRuntime::spawn(future)
+    }
+
+    fn sleep(duration: Duration) -> Self::Sleep {
+        TokioRuntime::sleep(duration)
+    }
+
+    fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
+        TokioRuntime::sleep_until(deadline)
+    }
+
+    fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
+        TokioRuntime::timeout(duration, future)
+    }
+
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {
+        TokioRuntime::timeout_at(deadline, future)
+    }
+
+    fn is_panic(join_error: &Self::JoinError) -> bool {
+        TokioRuntime::is_panic(join_error)
+    }
+
+    fn thread_rng() -> Self::ThreadLocalRng {
+        Dice
+    }
+
+    fn oneshot<T>() -> (Self::OneshotSender<T>, Self::OneshotReceiver<T>)
+    where
+        T: OptionalSend,
+    {
+        TokioRuntime::oneshot()
+    }
+}
+
+thread_local! {
+    /// What the next throw follows from; `None`: nobody can know.
+    static SEED: Cell<Option<u64>> = const { Cell::new(None) };
+}
+
+/// Has all dice that are thrown in this thread follow from `seed`.
+pub(crate) fn load_dice(seed: u64) {
+    SEED.set(Some(seed));
+}
+
+/// Random numbers, for the moments at which elections begin.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Dice;
+
+impl RngCore for Dice {
+    fn next_u64(&mut self) -> u64 {
+        let Some(state) = SEED.get() else { return rand::thread_rng().next_u64() };
+        // SplitMix64.
+        let state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        SEED.set(Some(state));
+        let mixed = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        mixed ^ (mixed >> 31)
+    }
+
+    fn next_u32(&mut self) -> u32 {
+        (self.next_u64() >> 32) as u32
+    }
+
+    fn fill_bytes(&mut self, bytes: &mut [u8]) {
+        for some in bytes.chunks_mut(8) {
+            some.copy_from_slice(&self.next_u64().to_le_bytes()[..some.len()]);
+        }
+    }
+
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), rand::Error> {
+        self.fill_bytes(bytes);
+        Ok(())
+    }
+}
+
+/// How long a simulated disk takes to sync: now and then longer than a round trip, so that the power can go while
+/// other nodes are further than this one.
+pub(crate) fn simulated_sync_time() -> Duration {
+    let millis_max = if Dice.next_u64().is_multiple_of(4) { 200 } else { 5 };
+    Duration::from_millis(Dice.next_u64() % millis_max)
+}
+
+/// How long to wait before a full disk is tried again.
+const FULL_PAUSE: Duration = Duration::from_millis(500);
+
+/// What is to be written on a disk that may be full: a node that finds no space is a slow one, and goes on when there is
+/// room. The others need not wait for it.
+#[derive(Debug, Default)]
+pub(crate) struct Space {
+    /// Whoever waits has a clone.
+    waiting: Arc<()>,
+}
+
+impl Space {
+    /// Does what needs space, and waits while there is none.
+    ///
+    /// # Errors
+    /// Those of `work` but for a full disk.
+    pub(crate) async fn until_there<R>(&self, work: impl Fn() -> Result<R>) -> Result<R> {
+        self.until_there_in_line(|| blocking(&work)).await
+    }
+
+    /// The same for what only copies into the page cache: to hand the other tasks to another thread would take longer.
+    ///
+    /// # Errors
+    /// As [`until_there`](Self::until_there).
+    pub(crate) async fn until_there_in_line<R>(&self, work: impl Fn() -> Result<R>) -> Result<R> {
+        let first = work();
+        if !first.as_ref().is_err_and(Error::is_full) {
+            return first;
+        }
+        let _waits = Arc::clone(&self.waiting);
+        loop {
+            tokio::time::sleep(FULL_PAUSE).await;
+            match work() {
+                Err(error) if error.is_full() => {}
+                done => return done,
+            }
+        }
+    }
+
+    /// Whether somebody waits for it.
+    pub(crate) fn is_short(&self) -> bool {
+        Arc::strong_count(&self.waiting) > 1
+    }
+}
+
+/// Does what may wait for the disk, in a way that holds up no other task where there are threads for them.
+pub(crate) fn blocking<R>(work: impl FnOnce() -> R) -> R {
+    match Handle::try_current().map(|handle| handle.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
+        _ => work(),
+    }
+}

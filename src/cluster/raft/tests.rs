@@ -1,0 +1,239 @@
+//! What the engine relies on: its own suite, and the log beside plain maps while the power goes.
+//!
+//! What goes wrong here in the field: a node forgets what it voted or took, and the cluster decides twice.
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::pin::pin;
+use std::task::{Context, Waker};
+
+use bytes::Bytes;
+use openraft::EntryPayload;
+use openraft::storage::RaftStateMachine;
+use openraft::testing::{StoreBuilder, Suite, log_id};
+use proptest::prelude::*;
+
+use crate::broker::Broker;
+use crate::broker::partition::producer_state::snapshot::replace_file;
+use crate::broker::topic::handle::{CLUSTER, IDENTITY};
+use crate::cluster::raft::command::{Command, Item, Origin};
+use crate::cluster::raft::log_store::ShardLog;
+use crate::cluster::raft::snapshot::Checkpoint;
+use crate::cluster::raft::state_machine::{Ledger, Machine};
+use crate::cluster::raft::wal::{Extent, Wal};
+use crate::cluster::raft::{Entry, LogId, ShardId, StorageError, Types, Vote};
+use crate::platform::fs::Simulated;
+use crate::platform::sync::{AtomicU64, Ordering};
+
+/// The smallest, so that the log rolls and lets go all the time.
+const SEGMENT_BYTES: u64 = 64 << 10;
+const SHARDS: ShardId = 3;
+
+fn broker(machine: &Simulated) -> Broker {
+    let builder = Broker::builder().fs(machine.clone()).data_dir("/data").min_free_bytes(0);
+    let broker = builder.for_node().open().expect("the broker opens");
+    // A directory with a Raft log and no identity does not open again.
+    let (home, dir) = (broker.registry().home(), broker.data_dir().join(CLUSTER));
+    home.make_dir(&dir).expect("made");
+    replace_file(&*home.fs, &dir, "identity.new", &dir.join(IDENTITY), b"").expect("written");
+    broker
+}
+
+fn wal(broker: &Broker, is_new: bool) -> Wal {
+    Wal::open(broker.registry().home(), is_new, SEGMENT_BYTES).expect("the log opens")
+}
+
+struct Stores;
+
+impl StoreBuilder<Types, ShardLog, Machine, Broker> for Stores {
+    async fn build(&self) -> Result<(Broker, ShardLog, Machine), StorageError> {
+        let broker = broker(&Simulated::memory());
+        let log = ShardLog { wal: wal(&broker, true).into(), shard: 0, node: 1, noted: None };
+        let ledger = Ledger::open(broker.registry(), 0, None).expect("the ledger opens");
+        Ok((broker, log, Machine(ledger)))
+    }
+}
+
+#[test]
+fn log_and_machine_are_what_the_engine_expects() {
+    Suite::test_all(Stores).expect("no storage error");
+}
+
+/// Or whoever leads it again serves readers who have not heard of the transactions in it.
+#[test]
+fn a_shard_goes_on_from_a_checkpoint_when_the_first_one_is_as_far_as_it_was_then() {
+    let broker = broker(&Simulated::memory());
+    let first = Ledger::open(broker.registry(), 0, None).expect("the ledger opens");
+    first.applied().advance(4);
+    let home = broker.registry().home();
+    home.make_dir(&home.dir.join("cluster")).expect("made");
+    Checkpoint { after: 5, ..Checkpoint::default() }.write(home, 1).expect("written");
+    let mut machine = Machine(Ledger::open(broker.registry(), 1, Some(&first)).expect("the ledger opens"));
+    let mut applying = pin!(machine.apply([Entry { log_id: log_id(1, 1, 1), payload: EntryPayload::Blank }]));
+    let mut context = Context::from_waker(Waker::noop());
+    assert!(applying.as_mut().poll(&mut context).is_pending());
+    first.applied().advance(5);
+    assert!(applying.poll(&mut context).is_ready());
+}
+
+// ── The log beside plain maps ──
+
+#[derive(Clone, Debug)]
+enum Step {
+    /// So many entries of so many bytes each.
+    Append(ShardId, u8, usize),
+    /// The last so many entries do not count.
+    Cut(ShardId, u64),
+    /// What is before the last so many is done; beyond the end where there are not as many.
+    Purge(ShardId, u64),
+    Vote(ShardId),
+    CarryForward(ShardId),
+    /// The power goes between two steps.
+    PowerCut(u64),
+    /// The power goes at this operation of the next step.
+    PowerCutAt(u64),
+}
+
+/// What a shard's log should hold.
+#[derive(Clone, PartialEq, Debug, Default)]
+struct Model {
+    vote: Option<Vote>,
+    purged: Option<LogId>,
+    entries: Vec<Entry>,
+}
+
+impl Model {
+    fn last(&self) -> Option<LogId> {
+        self.entries.last().map(|entry| entry.log_id).or(self.purged)
+    }
+
+    fn of(wal: &Wal, shard: ShardId) -> Self {
+        Self::try_of(wal, shard).expect("it can be read")
+    }
+
+    /// `Err` if the power goes meanwhile.
+    fn try_of(wal: &Wal, shard: ShardId) -> crate::common::error::Result<Self> {
+        let Extent { purged, last } = wal.extent(shard);
+        let entries = wal.read(shard, 0..u64::MAX, usize::MAX)?;
+        let this = Self { vote: wal.vote(shard), purged, entries };
+        assert_eq!(this.last(), last, "what the log says of its end");
+        Ok(this)
+    }
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    let shard = || 0..SHARDS;
+    prop_oneof![
+        6 => (shard(), 1..5_u8, 0..9000_usize).prop_map(|(shard, count, bytes)| Step::Append(shard, count, bytes)),
+        1 => (shard(), 0..4_u64).prop_map(|(shard, back)| Step::Cut(shard, back)),
+        2 => (shard(), 0..6_u64).prop_map(|(shard, kept)| Step::Purge(shard, kept)),
+        1 => shard().prop_map(Step::Vote),
+        2 => shard().prop_map(Step::CarryForward),
+        1 => any::<u64>().prop_map(Step::PowerCut),
+        1 => (0..12_u64).prop_map(Step::PowerCutAt),
+    ]
+}
+
+fn entry(number: u64, index: u64, bytes: usize) -> Entry {
+    let origin = Origin { node: 1, incarnation: 1, number };
+    let (place, batch) = ((7, 0), Bytes::from(vec![number as u8; bytes]));
+    let items = vec![Item::Append { place, expected: None, count: 1, max_timestamp: 0, batch }];
+    let command = Command { origin, at: 0, after: 0, items };
+    Entry { log_id: log_id(number, 1, index), payload: EntryPayload::Normal(command) }
+}
+
+/// Does a step to the log and to its model. All states that a power cut meanwhile may leave, the last of them complete.
+fn take(wal: &Wal, shard: ShardId, model: &Model, step: &Step, number: u64) -> (bool, Vec<Model>) {
+    let mut states = vec![model.clone()];
+    let mut after = model.clone();
+    let next = model.last().map_or(0, |last| last.index + 1);
+    let done = match *step {
+        Step::Append(_, count, bytes) => {
+            let entries: Vec<Entry> = (next..next + u64::from(count)).map(|at| entry(number, at, bytes)).collect();
+            for entry in &entries {
+                after.entries.push(entry.clone());
+                states.push(after.clone());
+            }
+            wal.append(shard, entries)
+        }
+        Step::Cut(_, back) => {
+            after.entries.truncate(after.entries.len().saturating_sub(back as usize));
+            let from = after.last().map_or(0, |last| last.index + 1);
+            wal.cut(shard, from)
+        }
+        Step::Purge(_, kept) => {
+            let index = (next + 2).saturating_sub(kept);
+            if after.purged.is_some_and(|purged| purged.index >= index) {
+                return (true, states);
+            }
+            let known = after.entries.iter().map(|entry| entry.log_id).find(|id| id.index == index);
+            let last = known.unwrap_or(log_id(number, 1, index));
+            after.purged = Some(last);
+            after.entries.retain(|entry| entry.log_id.index > index);
+            wal.purge(shard, last)
+        }
+        Step::CarryForward(_) => wal.carry_forward(shard),
+        _ => {
+            after.vote = Some(Vote::new(number, 1));
+            wal.save_vote(shard, Vote::new(number, 1))
+        }
+    };
+    states.push(after);
+    (done.is_ok(), states)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn a_log_holds_what_it_has_taken_whenever_the_power_goes(steps in proptest::collection::vec(step(), 1..60)) {
+        let mut machine = Simulated::new(1);
+        let mut models: BTreeMap<ShardId, Model> = (0..SHARDS).map(|shard| (shard, Model::default())).collect();
+        let mut here = broker(&machine);
+        let mut log = wal(&here, true);
+        for (number, step) in (1..).zip(&steps) {
+            let shard = match step {
+                Step::Append(shard, ..) | Step::Cut(shard, _) | Step::Purge(shard, _) | Step::Vote(shard) => *shard,
+                Step::CarryForward(shard) => *shard,
+                Step::PowerCutAt(at) => {
+                    let left = AtomicU64::new(*at);
+                    // Relaxed: one thread counts.
+                    let is_it = move || left.fetch_sub(1, Ordering::Relaxed) == 0;
+                    machine.on_operation(move |machine, _| if is_it() { machine.cut_power() });
+                    continue;
+                }
+                Step::PowerCut(seed) => {
+                    machine.cut_power();
+                    drop((log, here));
+                    machine = machine.crash(*seed);
+                    here = broker(&machine);
+                    log = wal(&here, false);
+                    for (shard, model) in &models {
+                        prop_assert_eq!(&Model::of(&log, *shard), model, "shard {} after a power cut", shard);
+                    }
+                    continue;
+                }
+            };
+            let (is_done, mut states) = take(&log, shard, &models[&shard], step, number);
+            if !is_done {
+                drop((log, here));
+                machine = machine.crash(number);
+                here = broker(&machine);
+                log = wal(&here, false);
+                let found = Model::of(&log, shard);
+                prop_assert!(states.contains(&found), "shard {} has neither before nor after: {:?}", shard, found);
+                states.push(found);
+            }
+            models.insert(shard, states.pop().expect("there is one"));
+            if models.keys().any(|shard| Model::try_of(&log, *shard).is_err()) {
+                drop((log, here));
+                machine = machine.crash(number);
+                here = broker(&machine);
+                log = wal(&here, false);
+            }
+            for (shard, model) in &models {
+                prop_assert_eq!(&Model::of(&log, *shard), model, "shard {} after {:?}", shard, step);
+            }
+        }
+    }
+}

@@ -1,0 +1,591 @@
+//! One log for all shards of a node: their entries, what they have voted, and what was cut off or let go of.
+//!
+//! It is a log like those of topics, so that what holds for them holds here: batches with checksums, a torn tail is
+//! cut, who waits for the disk waits together. A record of it is a shard and a [`Note`], in postcard (F-29).
+//!
+//! - W-1: a note counts when it is on the disk. Whoever only [submits](Wal::submit) entries waits for that
+//!   [later](Wal::until_synced).
+//! - W-2: what is known of a shard is what reading the log from its start would give.
+//! - W-3: before the log's start moves, what still counts before it is noted anew, and that is on the disk.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::batch::BatchBuilder;
+use crate::broker::topic::handle::Home;
+use crate::cluster::raft::runtime::{Space, blocking, simulated_sync_time};
+use crate::cluster::raft::{Entry, LogId, ShardId, Vote};
+use crate::common::config::TopicConfig;
+use crate::common::error::{Error, Result};
+use crate::common::record::Record;
+use crate::common::types::{Offset, Timestamp, TopicId, TopicName, TopicPartition};
+use crate::log::config::Settings;
+use crate::log::writer::{Appending, LogWriter};
+use crate::log::{Cursor, Log, LogSpec};
+use crate::platform::sync::plain::Mutex;
+use crate::platform::worker::Worker;
+use crate::storage::control_file::Owner;
+use crate::storage::quarantine::Quarantine;
+
+/// How the log calls itself in errors.
+pub(crate) const NAME: &str = "__cluster";
+/// Notes are put together into batches of about this size.
+const BATCH_BYTES: usize = 1 << 20;
+/// Entries of a shard that are kept in memory for those who are a little behind, in bytes. This node is one of them after
+/// a start: nothing else goes on in a shard while the engine reads what is to be done.
+const RECENT_BYTES: usize = 8 << 20;
+
+/// What happens to a shard's log.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Note {
+    Entry(Entry),
+    Vote(Vote),
+    /// The entries from this index on do not count any more.
+    Cut(u64),
+    /// Those up to here are done, and let go of.
+    Purged(LogId),
+    /// An entry that was noted before lies here now; those behind it still count.
+    Moved(Entry),
+}
+
+impl Note {
+    /// Tells whether a new leader needs this to take office: a vote, its first entry, or the removal of older ones.
+    fn is_for_election(&self) -> bool {
+        matches!(self, Self::Vote(_) | Self::Cut(_) | Self::Entry(Entry { payload: openraft::EntryPayload::Blank, .. }))
+    }
+}
+
+/// The log of a node.
+#[derive(Debug)]
+pub(crate) struct Wal {
+    log: Arc<Log>,
+    /// Guards the writer and what is known; held while something is appended, not while the disk is waited for.
+    state: Mutex<State>,
+    space: Space,
+    syncer: Syncer,
+}
+
+/// Syncs what was submitted, for all shards at once.
+#[derive(Debug)]
+enum Syncer {
+    Thread(Worker<Offset>),
+    /// On a simulated disk, where there are no threads. Each takes `delay` longer than it would.
+    Tasks {
+        delay: Mutex<Duration>,
+    },
+}
+
+#[derive(Debug)]
+struct State {
+    writer: LogWriter,
+    batch: BatchBuilder,
+    shards: BTreeMap<ShardId, Shard>,
+}
+
+/// What the log says of a shard.
+#[derive(Debug, Default)]
+struct Shard {
+    vote: Option<Vote>,
+    purged: Option<LogId>,
+    /// One index after the other.
+    entries: VecDeque<Kept>,
+    /// The last ones, as they are: their bytes together, and how many.
+    recent_bytes: usize,
+    recent: usize,
+}
+
+#[derive(Debug)]
+struct Kept {
+    id: LogId,
+    /// Its place in the node's log.
+    at: Offset,
+    /// Of recent ones.
+    entry: Option<Entry>,
+}
+
+/// How far a shard's log goes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Extent {
+    pub(crate) purged: Option<LogId>,
+    pub(crate) last: Option<LogId>,
+}
+
+impl Wal {
+    /// Opens the log of a node, whatever a crash left there. New files of it have `segment_bytes`.
+    ///
+    /// # Errors
+    /// As [`Log::open`]; [`Error::Damaged`] also for notes of a newer release.
+    pub(crate) fn open(home: &Home, is_new: bool, segment_bytes: u64) -> Result<Self> {
+        let dir = home.dir.join("cluster").join("log");
+        home.make_dir(&dir)?;
+        let partition = TopicPartition { topic: TopicName::new(NAME)?, partition: 0 };
+        // Its records have timestamp 0. Rolling by age would need a new segment at every start, also on a full disk.
+        let config = TopicConfig { segment_bytes, segment_age: Duration::MAX, ..TopicConfig::default() };
+        let (log, writer) = Log::open(LogSpec {
+            fs: Arc::clone(&home.fs),
+            dir,
+            quarantine: Arc::new(Quarantine::new(home.dir.join("quarantine"), partition.clone())),
+            partition,
+            owner: Owner { topic: TopicId(0), partition: 0 },
+            on_damage: crate::common::config::OnDamage::Refuse,
+            min_free: home.min_free,
+            budget: Arc::clone(home.housekeeper.budget()),
+            alerts: Arc::clone(&home.alerts),
+            settings: Arc::new(Settings::new(Arc::new(config))),
+            clock: home.clock.clone(),
+            workers: home.workers.clone(),
+            is_new,
+            is_replica: false,
+            remote: None,
+        })?;
+        let shards = read(&log)?;
+        let state = Mutex::new(State { writer, batch: BatchBuilder::new(), shards });
+        let synced = Arc::downgrade(&log);
+        // A failure fences the log, which tells whoever waits, or the flush thread retries it until it passes.
+        let sync = move |end| drop(synced.upgrade().map(|log| log.sync_to(end).inspect_err(|_| log.request_flush())));
+        let syncer = match home.fs.allows_threads() {
+            true => Syncer::Thread(Worker::new("headwater-wal", sync)),
+            false => Syncer::Tasks { delay: Mutex::default() },
+        };
+        Ok(Self { log, state, space: Space::default(), syncer })
+    }
+
+    /// For what is to be noted here.
+    pub(crate) fn space(&self) -> &Space {
+        &self.space
+    }
+
+    /// Appends entries of a shard; they are on the disk when this returns.
+    ///
+    /// # Errors
+    /// [`Error::StorageFull`], [`Error::Io`], [`Error::Fenced`]: the node is of no use to the shard any more, since it
+    /// cannot be told which entries the log has.
+    pub(crate) fn append(&self, shard: ShardId, entries: impl IntoIterator<Item = Entry>) -> Result<()> {
+        self.note(shard, entries.into_iter().map(Note::Entry))
+    }
+
+    /// Appends entries of a shard, and has them synced behind.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append).
+    pub(crate) fn submit(&self, shard: ShardId, entries: impl IntoIterator<Item = Entry>) -> Result<()> {
+        let end = self.state.lock().append(entries.into_iter().map(|entry| (shard, Note::Entry(entry))))?;
+        match &self.syncer {
+            Syncer::Thread(worker) => worker.submit(end).or_else(|end| self.log.sync_to(end)),
+            Syncer::Tasks { delay } => {
+                let (log, time) = (Arc::clone(&self.log), simulated_sync_time() + *delay.lock());
+                tokio::spawn(async move {
+                    tokio::time::sleep(time).await;
+                    log.sync_to(end)
+                });
+                Ok(())
+            }
+        }
+    }
+
+    /// Has a simulated disk take so much longer for what is submitted from now on.
+    pub(crate) fn delay_syncs(&self, by: Duration) {
+        if let Syncer::Tasks { delay } = &self.syncer {
+            *delay.lock() = by;
+        }
+    }
+
+    /// Waits until a shard's entries up to `index` are on the disk, as far as there are any.
+    ///
+    /// # Errors
+    /// [`Error::Fenced`]: they never will be.
+    pub(crate) async fn until_synced(&self, shard: ShardId, index: u64) -> Result<()> {
+        let end = self.state.lock().shards.get(&shard).map_or(0, |shard| shard.end_of(index));
+        let outcome = || if self.log.durable_end() >= end { Some(Ok(())) } else { self.failure().map(Err) };
+        self.log.flush().synced().until(outcome).await
+    }
+
+    /// Why nothing reaches the disk any more, if so.
+    pub(crate) fn failure(&self) -> Option<Error> {
+        self.log.fence().map(|fence| fence.error(self.log.partition()))
+    }
+
+    /// Notes a vote, durably.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append).
+    pub(crate) fn save_vote(&self, shard: ShardId, vote: Vote) -> Result<()> {
+        if seeded_bug!("cluster_vote_not_persisted") {
+            self.state.lock().shards.entry(shard).or_default().vote = Some(vote);
+            return Ok(());
+        }
+        self.note(shard, [Note::Vote(vote)])
+    }
+
+    /// Has the entries from `index` on not count any more.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append).
+    pub(crate) fn cut(&self, shard: ShardId, index: u64) -> Result<()> {
+        self.note(shard, [Note::Cut(index)])
+    }
+
+    /// Lets go of the entries up to `last`, which are done.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append).
+    pub(crate) fn purge(&self, shard: ShardId, last: LogId) -> Result<()> {
+        self.note(shard, [Note::Purged(last)])?;
+        self.let_go()
+    }
+
+    /// Writes a shard's entries again at the end of the log. A node that has left the shard never hears what became of the
+    /// last ones, and they would keep everything behind them.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append) and [`read`](Self::read).
+    pub(crate) fn carry_forward(&self, shard: ShardId) -> Result<()> {
+        let mut entries = self.read(shard, 0..u64::MAX, usize::MAX)?;
+        let end = {
+            let mut state = self.state.lock();
+            entries.retain(|entry| state.shards[&shard].entries.iter().any(|kept| kept.id == entry.log_id));
+            state.append(entries.into_iter().map(|entry| (shard, Note::Moved(entry))))?
+        };
+        self.log.sync_to(end)?;
+        self.let_go()
+    }
+
+    fn note(&self, shard: ShardId, notes: impl IntoIterator<Item = Note>) -> Result<()> {
+        let end = self.state.lock().append(notes.into_iter().map(|note| (shard, note)))?;
+        self.log.sync_to(end) // W-1
+    }
+
+    /// What was last voted in a shard.
+    pub(crate) fn vote(&self, shard: ShardId) -> Option<Vote> {
+        self.state.lock().shards.get(&shard)?.vote
+    }
+
+    /// Whether there was a vote in any shard.
+    pub(crate) fn has_voted(&self) -> bool {
+        self.state.lock().shards.values().any(|shard| shard.vote.is_some())
+    }
+
+    /// How far a shard's log goes.
+    pub(crate) fn extent(&self, shard: ShardId) -> Extent {
+        let state = self.state.lock();
+        let Some(Shard { purged, entries, .. }) = state.shards.get(&shard) else { return Extent::default() };
+        Extent { purged: *purged, last: entries.back().map(|kept| kept.id).or(*purged) }
+    }
+
+    /// The index of a shard's last entry that is not kept in memory any more; 0 if all are.
+    pub(crate) fn last_old(&self, shard: ShardId) -> u64 {
+        let state = self.state.lock();
+        state
+            .shards
+            .get(&shard)
+            .and_then(|shard| shard.entries.iter().nth_back(shard.recent))
+            .map_or(0, |old| old.id.index)
+    }
+
+    /// Reads entries of a shard by their indexes: those that are there, and of many only the first, but one at least.
+    ///
+    /// # Errors
+    /// [`Error::Damaged`], [`Error::Io`].
+    pub(crate) fn read(&self, shard: ShardId, indexes: Range<u64>, bytes_max: usize) -> Result<Vec<Entry>> {
+        let mut found = Vec::new();
+        let mut missing = Vec::new();
+        {
+            let state = self.state.lock();
+            let Some(shard) = state.shards.get(&shard) else { return Ok(found) };
+            let Some(first) = shard.entries.front().map(|kept| kept.id.index) else { return Ok(found) };
+            let from = indexes.start.saturating_sub(first) as usize;
+            let until = indexes.end.saturating_sub(first).min(shard.entries.len() as u64) as usize;
+            let mut bytes = 0;
+            for kept in shard.entries.range(from.min(until)..until) {
+                bytes += kept.entry.as_ref().map_or(0, weight);
+                if bytes > bytes_max && !(found.is_empty() && missing.is_empty()) {
+                    break;
+                }
+                match &kept.entry {
+                    Some(entry) => found.push(entry.clone()),
+                    None => missing.push(kept.at),
+                }
+            }
+        }
+        if missing.is_empty() {
+            return Ok(found);
+        }
+        // Those that are not recent lie before those that are.
+        blocking(|| {
+            let mut read = Vec::with_capacity(missing.len() + found.len());
+            let mut bytes = 0;
+            for at in missing {
+                let entry = self.entry_at(shard, at)?;
+                bytes += weight(&entry);
+                if bytes > bytes_max && !read.is_empty() {
+                    return Ok(read);
+                }
+                read.push(entry);
+            }
+            read.append(&mut found);
+            Ok(read)
+        })
+    }
+
+    fn entry_at(&self, shard: ShardId, at: Offset) -> Result<Entry> {
+        let mut cursor = Cursor::new(Arc::clone(&self.log), at);
+        if let Some(fetched) = cursor.next(self.log.end())?
+            && let Some(record) = fetched.batch()?.records_from(at).next()
+        {
+            let record = record.map_err(|error| self.log.unreadable(&fetched, error))?;
+            return match postcard::from_bytes::<(ShardId, Note)>(record.value.unwrap_or_default()) {
+                Ok((of, Note::Entry(entry) | Note::Moved(entry))) if of == shard => Ok(entry),
+                _ => Err(self.log.malformed(&fetched, "an entry of the cluster's log was expected")),
+            };
+        }
+        let (partition, first, end) = (self.log.partition().clone(), self.log.start(), self.log.end());
+        Err(Error::OffsetOutOfRange { partition, offset: at, first, end })
+    }
+
+    /// The shards that keep the oldest part of the log from being let go of, though it has grown long.
+    pub(crate) fn laggards(&self) -> Vec<ShardId> {
+        const SEGMENTS: u64 = 4;
+        let (segments, _) = self.log.size();
+        if segments <= SEGMENTS {
+            return Vec::new();
+        }
+        let state = self.state.lock();
+        let keeps = |shard: &Shard| {
+            shard.oldest().is_some_and(|oldest| !self.log.has_segment_between(self.log.start(), oldest))
+        };
+        state.shards.iter().filter(|(_, shard)| keeps(shard)).map(|(id, _)| *id).collect()
+    }
+
+    /// Lets go of the segments in which nothing counts any more.
+    fn let_go(&self) -> Result<()> {
+        let (oldest, end) = {
+            let mut state = self.state.lock();
+            let oldest = state.shards.values().filter_map(Shard::oldest).min();
+            let oldest = oldest.unwrap_or(self.log.end());
+            if !self.log.has_segment_between(self.log.start(), oldest) {
+                return Ok(());
+            }
+            // W-3: votes and marks are short.
+            let heads: Vec<(ShardId, Note)> = state.shards.iter().flat_map(|(id, shard)| shard.head(*id)).collect();
+            (oldest, state.append(heads)?)
+        };
+        self.log.sync_to(end)?;
+        self.log.trim_to(oldest).map(drop)
+    }
+
+    /// Takes nothing more, and notes that it was closed in order.
+    ///
+    /// # Errors
+    /// As [`Log::close`].
+    pub(crate) fn close(&self) -> Result<()> {
+        let _state = self.state.lock();
+        self.log.close()
+    }
+}
+
+impl State {
+    /// Appends notes, and takes them up. Returns the end of the last.
+    fn append(&mut self, notes: impl IntoIterator<Item = (ShardId, Note)>) -> Result<Offset> {
+        let mut waiting = Vec::new();
+        // One that was refused may have left something.
+        self.batch.clear();
+        let mut end = self.writer.end();
+        for (shard, note) in notes {
+            let bytes = postcard::to_allocvec(&(shard, &note)).map_err(|error| Error::Codec {
+                what: "an entry of the cluster's log".into(),
+                reason: error.to_string(),
+            })?;
+            if !self.batch.is_empty() && self.batch.len() + bytes.len() > BATCH_BYTES {
+                end = self.write(&mut waiting)?;
+            }
+            let pushed = self.batch.push(&Record::new(&bytes), Timestamp(0));
+            pushed.map_err(|error| Error::InvalidRecord { what: error.to_string() })?;
+            waiting.push((shard, note));
+        }
+        if !waiting.is_empty() {
+            end = self.write(&mut waiting)?;
+        }
+        Ok(end)
+    }
+
+    fn write(&mut self, waiting: &mut Vec<(ShardId, Note)>) -> Result<Offset> {
+        let (count, max_timestamp) = (self.batch.count(), self.batch.max_timestamp());
+        let bytes = self.batch.seal();
+        let mut appended = self.writer.append(Appending { bytes, count, max_timestamp });
+        // Without an election nothing can be read, and nothing be deleted to make room.
+        if appended.as_ref().is_err_and(Error::is_full) && waiting.iter().all(|(_, note)| note.is_for_election()) {
+            self.writer.allocate_beyond_limits();
+            appended = self.writer.append(Appending { bytes, count, max_timestamp });
+        }
+        self.batch.clear();
+        let base = appended?;
+        for (at, (shard, note)) in (base..).zip(waiting.drain(..)) {
+            self.shards.entry(shard).or_default().take(at, note);
+        }
+        Ok(base + u64::from(count))
+    }
+}
+
+impl Shard {
+    /// Takes up a note that lies at `at`.
+    fn take(&mut self, at: Offset, note: Note) {
+        match note {
+            Note::Vote(vote) => self.vote = Some(vote),
+            Note::Entry(entry) => {
+                let id = entry.log_id;
+                // It is there already if what followed it did not find space, and all were written again.
+                self.cut(id.index);
+                self.recent_bytes += weight(&entry);
+                self.recent += 1;
+                self.entries.push_back(Kept { id, at, entry: Some(entry) });
+                self.forget_some();
+            }
+            Note::Moved(Entry { log_id: id, .. }) => {
+                match self.entries.binary_search_by_key(&id.index, |kept| kept.id.index) {
+                    Ok(known) => self.entries[known].at = at,
+                    // The log begins behind its first place.
+                    Err(gap) => self.entries.insert(gap, Kept { id, at, entry: None }),
+                }
+            }
+            Note::Cut(index) => self.cut(index),
+            Note::Purged(last) => {
+                self.purged = self.purged.max(Some(last));
+                while self.entries.front().is_some_and(|first| first.id.index <= last.index) {
+                    let first = self.entries.pop_front();
+                    self.forgotten(first);
+                }
+            }
+        }
+    }
+
+    /// The first place in the node's log that it needs.
+    fn oldest(&self) -> Option<Offset> {
+        self.entries.iter().map(|kept| kept.at).min()
+    }
+
+    /// The place in the node's log behind its entries up to `index`.
+    fn end_of(&self, index: u64) -> Offset {
+        let count = self.entries.partition_point(|kept| kept.id.index <= index);
+        count.checked_sub(1).map_or(0, |last| self.entries[last].at + 1)
+    }
+
+    /// Lets go of the entries from `index` on.
+    fn cut(&mut self, index: u64) {
+        while self.entries.back().is_some_and(|last| last.id.index >= index) {
+            let last = self.entries.pop_back();
+            self.forgotten(last);
+        }
+    }
+
+    /// Keeps only the last entries in memory.
+    fn forget_some(&mut self) {
+        while self.recent_bytes > RECENT_BYTES && self.recent > 1 {
+            let oldest = self.entries.len() - self.recent;
+            let entry = self.entries[oldest].entry.take();
+            self.recent -= 1;
+            self.recent_bytes -= entry.as_ref().map_or(0, weight);
+        }
+    }
+
+    fn forgotten(&mut self, kept: Option<Kept>) {
+        if let Some(Kept { entry: Some(entry), .. }) = kept {
+            self.recent -= 1;
+            self.recent_bytes -= weight(&entry);
+        }
+    }
+
+    /// What there is to say of it beside its entries.
+    fn head(&self, id: ShardId) -> impl Iterator<Item = (ShardId, Note)> + use<> {
+        let notes = [self.vote.map(Note::Vote), self.purged.map(Note::Purged)];
+        notes.into_iter().flatten().map(move |note| (id, note))
+    }
+}
+
+/// How many bytes an entry takes, roughly.
+pub(crate) fn weight(entry: &Entry) -> usize {
+    const SMALL: usize = 128;
+    match &entry.payload {
+        openraft::EntryPayload::Normal(command) => command.weight() + SMALL,
+        _ => SMALL,
+    }
+}
+
+/// Reads what the log says of each shard.
+fn read(log: &Arc<Log>) -> Result<BTreeMap<ShardId, Shard>> {
+    let mut shards: BTreeMap<ShardId, Shard> = BTreeMap::new();
+    let mut cursor = Cursor::new(Arc::clone(log), log.start());
+    while let Some(fetched) = cursor.next(log.end())? {
+        for record in fetched.batch()?.records_from(log.start()) {
+            let record = record.map_err(|error| log.unreadable(&fetched, error))?;
+            let (shard, note) = postcard::from_bytes::<(ShardId, Note)>(record.value.unwrap_or_default())
+                .map_err(|_| log.malformed(&fetched, "it holds what this release of the cluster does not know"))?;
+            shards.entry(shard).or_default().take(record.offset, note);
+        }
+    }
+    Ok(shards)
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::{CommittedLeaderId, EntryPayload};
+
+    use super::*;
+    use crate::broker::Broker;
+    use crate::cluster::raft::command::{Command, Item, Origin};
+
+    fn id(index: u64) -> LogId {
+        LogId::new(CommittedLeaderId::new(3, 2), index)
+    }
+
+    #[test]
+    fn what_was_noted_of_a_shard_is_known_after_a_restart() {
+        let broker = Broker::in_memory().expect("opened");
+        let home = broker.registry().home();
+        let wal = Wal::open(home, true, 1 << 20).expect("opened");
+        wal.save_vote(1, Vote::new(3, 2)).expect("noted");
+        let entry = |index| Entry { log_id: id(index), payload: EntryPayload::Blank };
+        wal.append(1, (0..5).map(entry)).expect("appended");
+        wal.cut(1, 3).expect("noted");
+        wal.purge(1, id(0)).expect("noted");
+        wal.close().expect("closed");
+        drop(wal);
+        let wal = Wal::open(home, false, 1 << 20).expect("opened");
+        assert_eq!(wal.vote(1), Some(Vote::new(3, 2)));
+        assert_eq!(wal.extent(1), Extent { purged: Some(id(0)), last: Some(id(2)) });
+        assert_eq!(wal.read(1, 0..9, usize::MAX).expect("read"), [entry(1), entry(2)]);
+        assert_eq!(wal.extent(0), Extent::default());
+    }
+
+    #[test]
+    fn entries_that_are_too_many_for_the_memory_are_read_from_the_disk() {
+        let broker = Broker::in_memory().expect("opened");
+        let wal = Wal::open(broker.registry().home(), true, 4 << 20).expect("opened");
+        let entry = |index: u64| {
+            let batch = vec![index as u8; RECENT_BYTES / 4].into();
+            let items = vec![Item::Append { place: (7, 0), expected: None, count: 1, max_timestamp: 0, batch }];
+            let origin = Origin { node: 1, incarnation: 1, number: index };
+            Entry { log_id: id(index), payload: EntryPayload::Normal(Command { origin, at: 0, after: 0, items }) }
+        };
+        let entries: Vec<Entry> = (0..6).map(entry).collect();
+        wal.append(1, entries.iter().cloned()).expect("appended");
+        assert!(wal.state.lock().shards[&1].recent < entries.len());
+        assert!(wal.read(1, 0..9, usize::MAX).expect("read") == entries);
+    }
+
+    #[test]
+    fn notes_are_the_bytes_that_the_format_says() {
+        // F-29.
+        let noted = |note| postcard::to_allocvec(&(1 as ShardId, note)).expect("in memory");
+        assert_eq!(
+            noted(Note::Entry(Entry { log_id: id(200), payload: EntryPayload::Blank })),
+            [1, 0, 3, 2, 200, 1, 0]
+        );
+        assert_eq!(noted(Note::Vote(Vote::new(3, 2))), [1, 1, 3, 2, 0]);
+        assert_eq!(noted(Note::Cut(4)), [1, 2, 4]);
+        assert_eq!(noted(Note::Purged(id(5))), [1, 3, 3, 2, 5]);
+    }
+}

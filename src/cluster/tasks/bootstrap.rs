@@ -1,0 +1,256 @@
+//! How a node comes to its place: it founds a cluster with others that are as new, or joins one that is there.
+//!
+//! - N-1: a cluster is founded once, by the first of the seeds, as many as all were told to expect, and only while none
+//!   of them has a place. The one whose name comes first writes the charter, and nobody takes two.
+//! - N-2: whoever has no place, and meets a member, joins. So a node that has lost its disk can join, and never found.
+//!   One that would found alone first listens whether members come to look for it.
+//! - N-3: all founders know each other, and each sees to it that the others have their places, also one that has lost
+//!   its disk since. That ends with the first vote that one of the others has given: who has forgotten its own could give
+//!   it twice, and an empty log answer for what was there.
+//! - N-4: the log of each founder begins with who decides, but nobody stands for election before all have their places,
+//!   or for a while most. One that is lost then is a member that is missing, and can be replaced.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
+
+use crate::cluster::config::Cluster;
+use crate::cluster::node::Node;
+use crate::cluster::node::identity::Identity;
+use crate::cluster::protocol::node::{Charter, Fault, Greeting, Request};
+use crate::cluster::raft::NodeId;
+use crate::cluster::raft::command::Item;
+use crate::cluster::rpc::Lane;
+use crate::cluster::tasks::isr_monitor;
+use crate::common::error::Result;
+
+/// How long one round of asking the others takes at least.
+const ROUND: Duration = Duration::from_millis(200);
+const PATIENCE: Duration = Duration::from_secs(2);
+/// How long most founders wait for the others, before they begin without them.
+const BEGIN_MAX: Duration = Duration::from_secs(5);
+
+/// Finds the place of a node that has none.
+///
+/// # Errors
+/// [`Error::Io`](crate::Error::Io), [`Error::StorageFull`](crate::Error::StorageFull): the place is not noted.
+pub(crate) async fn settle(node: &Node) -> Result<Identity> {
+    let Cluster { name, address, expect, .. } = node.config();
+    let founders = node.config().founders();
+    let (attempt, mut has_met_a_member) = (node.draw() as u64, false);
+    if founders == [address.clone()] && !node.config().is_address_new {
+        tokio::time::sleep(3 * isr_monitor::INTERVAL).await; // N-2
+    }
+    loop {
+        let (mut new, mut refusal) = (Vec::new(), None);
+        if founders.contains(address) {
+            new.push((name.clone(), address.clone()));
+        }
+        for seed in node.seeds() {
+            let Some(greeting) = greet(node, &seed).await else { continue };
+            if greeting.cluster.is_some() {
+                has_met_a_member = true;
+                match join(node, &seed, attempt).await {
+                    Some(Ok(charter)) => {
+                        // The others may have some.
+                        node.rules().set_doubt(true);
+                        return node
+                            .accept(Identity { remote: (1..charter.shards).collect(), ..Identity::new(charter) });
+                    }
+                    Some(Err(Fault::Refused(reason))) => refusal = Some(reason),
+                    Some(Err(Fault::NotLeader(_) | Fault::NotReady)) | None => {}
+                }
+            } else if greeting.node == 0 && greeting.expect == *expect && founders.contains(&seed) {
+                new.push((greeting.name, greeting.address));
+            }
+        }
+        if let Some(identity) = node.accepted() {
+            return Ok(identity);
+        }
+        new.sort();
+        new.dedup();
+        let namesakes = new.windows(2).find(|pair| pair[0].0 == pair[1].0);
+        if let Some([(name, one), (_, other)]) = namesakes {
+            refusal = Some(format!("{one} and {other} are both named {name:?}: give one of them another name"));
+        } else if !has_met_a_member
+            && !node.is_missed()
+            && new.len() == *expect as usize
+            && new[0] == (name.clone(), address.clone())
+        {
+            let (cluster, shards) = (node.draw(), node.config().shards_for(new.len()));
+            let charter = Charter { cluster, shards, node: 1 };
+            return node.accept(Identity { founders: new, ..Identity::new(charter) });
+        }
+        node.set_refusal(refusal);
+        tokio::time::sleep(ROUND).await;
+    }
+}
+
+async fn join(node: &Node, seed: &str, attempt: u64) -> Option<Result<Charter, Fault>> {
+    let (name, address) = (node.config().name.clone(), node.config().address.clone());
+    let request = Request::Join { name, address, attempt };
+    node.ask(seed, Lane::Control, &request, node.config().patience).await
+}
+
+/// Has all founders take their places, and the cluster begin. For space on the disk it waits.
+///
+/// # Errors
+/// [`Error::Io`](crate::Error::Io): it is not noted that this is done.
+pub(crate) async fn found(node: &Node, identity: &Identity) -> Result<()> {
+    let founders = &identity.founders;
+    let mut most_since = None;
+    while node.shard(0).ledger.members().last_id == 0 {
+        let placed = place(node, identity).await;
+        let is_late = placed > founders.len() / 2 && most_since.get_or_insert_with(Instant::now).elapsed() > BEGIN_MAX;
+        for (shard, raft) in (0..).zip(node.rafts()) {
+            let has_leader = raft.metrics().borrow().current_leader.is_some();
+            let is_first = placed == founders.len() && u64::from(shard) % placed as u64 + 1 == identity.node;
+            if is_first || is_late || has_leader {
+                raft.runtime_config().elect(true); // N-4
+            }
+            if is_first && node.taken_up().wal.vote(shard).is_none() {
+                // It need not wait for its turn. Where this fails the node has ended.
+                let _ = raft.trigger().elect().await;
+            }
+        }
+        // At once: until then nobody is a member, and nobody can leave.
+        if timeout(ROUND, node.until(0, |now| now.current_leader.map(drop))).await.is_ok() {
+            node.rafts()[0].runtime_config().elect(true); // This one may end before it has decided.
+            // What fails is tried again.
+            let _ = node.decide(0, Item::Found { members: founders.clone() }).await;
+        }
+    }
+    node.rafts().iter().for_each(|raft| raft.runtime_config().elect(true));
+    node.note(|identity| identity.founders.clear()).await
+}
+
+/// Gives the other founders their places, if they have none (N-3). Returns how many have theirs, this one among them.
+async fn place(node: &Node, identity: &Identity) -> usize {
+    let (mut there, mut new) = (Vec::new(), Vec::new());
+    for (id, (_, address)) in (1..).zip(&identity.founders).filter(|(id, _)| *id != identity.node) {
+        match greet(node, address).await.map(|greeting| greeting.node) {
+            Some(0) => new.push((id, address)),
+            Some(place) if place == id => there.push((id, address)),
+            _ => {}
+        }
+    }
+    let mut placed = 1 + there.len();
+    if new.is_empty() || placed + new.len() < identity.founders.len() {
+        return placed;
+    }
+    // Asked only now: who was elected with a vote that is forgotten had another one as well, and by now that shows.
+    for (id, address) in there {
+        if !greet(node, address).await.is_some_and(|greeting| greeting.node == id && !greeting.has_voted) {
+            return placed;
+        }
+    }
+    if node.has_voted() {
+        return placed;
+    }
+    for (id, address) in new {
+        let charter = Charter { cluster: identity.cluster, shards: identity.shards, node: id };
+        let request = Request::Found { charter, founders: identity.founders.clone() };
+        let taken: Option<Result<(), Fault>> = node.ask(address, Lane::Control, &request, PATIENCE).await;
+        placed += usize::from(taken.is_some_and(|taken| taken.is_ok()));
+    }
+    placed
+}
+
+async fn greet(node: &Node, address: &str) -> Option<Greeting> {
+    node.ask(address, Lane::Control, &Request::Hail(node.greeting()), PATIENCE).await
+}
+
+/// Tells the cluster that a node has come which it has let in.
+pub(crate) async fn arrive(node: &Node, id: NodeId) {
+    loop {
+        for seed in node.seeds() {
+            let request = Request::Decide(Item::Come { node: id });
+            let told = node.ask::<Result<u64, Fault>>(&seed, Lane::Control, &request, node.config().patience).await;
+            if told.is_some_and(|told| told.is_ok()) {
+                return;
+            }
+        }
+        tokio::time::sleep(ROUND).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+    use std::sync::Arc;
+
+    use openraft::raft::VoteRequest;
+
+    use super::*;
+    use crate::broker::Broker;
+    use crate::cluster::protocol::node::{Replica, encode};
+    use crate::cluster::raft::{LogId, Vote};
+    use crate::cluster::rpc::transport::Sockets;
+    use crate::cluster::rpc::{Hello, PeerSecurity, Peers};
+
+    /// Three founders, whose first comes and goes.
+    struct Founders(Vec<(String, String)>);
+
+    impl Founders {
+        fn new() -> Self {
+            let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
+            let addresses = listeners.map(|listener| listener.local_addr().expect("it is bound").to_string());
+            Self(["a", "b", "c"].map(String::from).into_iter().zip(addresses).collect())
+        }
+
+        fn open(&self, at: usize) -> Broker {
+            let (name, address) = &self.0[at];
+            let seeds = self.0.iter().map(|(_, address)| address);
+            let cluster = Cluster::new(name, address).seeds(seeds).bootstrap_expect(3).insecure();
+            Broker::builder().in_memory().cluster(cluster).open().expect("a node")
+        }
+
+        /// The place of one of them, from the first.
+        fn place(&self, node: NodeId) -> Request {
+            let charter = Charter { cluster: 7, shards: 2, node };
+            Request::Found { charter, founders: self.0.clone() }
+        }
+
+        /// Says something to one of them, as the first did before it lost its disk. Whether there was an answer.
+        fn tell(&self, node: NodeId, request: &Request) -> bool {
+            let telling = async {
+                let peers = Peers::new(Arc::new(Sockets), Hello { cluster: 0, node: 0 }, PeerSecurity::Insecure);
+                let answer = peers.call(&self.0[node as usize - 1].1, Lane::Control, encode(request), PATIENCE).await;
+                !answer.expect("answered").is_empty()
+            };
+            tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(telling)
+        }
+    }
+
+    /// It waited for ever, and so did the others.
+    #[test]
+    fn a_founder_that_loses_its_disk_before_the_cluster_has_begun_gets_its_place_again() {
+        for given in [&[2][..], &[2, 3]] {
+            let founders = Founders::new();
+            let _others = [founders.open(1), founders.open(2)];
+            // This is the last that was heard of the first.
+            given.iter().for_each(|node| assert!(founders.tell(*node, &founders.place(*node))));
+            let first = founders.open(0);
+            first.topic("orders").create().unwrap_or_else(|error| panic!("{given:?} had their places: {error}"));
+            let members = || first.cluster().expect("a cluster").status().members;
+            // The topic may have come before them.
+            let wait = |members: &Vec<_>| members.is_empty().then(|| std::thread::sleep(ROUND)).is_none();
+            let members = std::iter::repeat_with(members).take(100).find(wait).expect("the cluster has begun");
+            assert_eq!(members.iter().map(|member| member.id).collect::<Vec<_>>(), [1, 2, 3]);
+        }
+    }
+
+    /// With the vote that it has forgotten somebody may lead, and have acked something.
+    #[test]
+    fn a_founder_that_loses_its_disk_after_a_vote_is_another_node() {
+        let founders = Founders::new();
+        let _others = [founders.open(1), founders.open(2)];
+        [2, 3].iter().for_each(|node| assert!(founders.tell(*node, &founders.place(*node))));
+        let vote = VoteRequest::new(Vote::new(1, 1), Some(LogId::default()));
+        let vote = Request::Vote(Replica { shard: 0, node: 2 }, vote);
+        while !founders.tell(2, &vote) {} // Its replicas may not have started yet.
+        let first = founders.open(0);
+        first.topic("orders").create().expect("the others have begun without it");
+        assert_eq!(first.cluster().expect("a cluster").status().node, Some(4));
+    }
+}

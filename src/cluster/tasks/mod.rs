@@ -1,0 +1,198 @@
+//! What a node does as long as it runs: it finds its place, has decided what it is asked for, and looks after its shards.
+
+pub(crate) mod reassignment;
+pub(crate) mod replica_lifecycle;
+pub(crate) mod isr_monitor;
+pub(crate) mod bootstrap;
+pub(crate) mod access_refresh;
+pub(crate) mod txn_timeout;
+pub(crate) mod repair;
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use openraft::{RaftMetrics, ServerState};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout_at};
+
+use crate::cluster::node::Node;
+use crate::cluster::node::identity::Identity;
+use crate::cluster::proposals::{Asked, tell_all};
+use crate::cluster::raft::command::{Command, Item, Origin};
+use crate::cluster::raft::runtime::blocking;
+use crate::cluster::raft::{NodeId, ShardId};
+use crate::cluster::tasks::replica_lifecycle::Custody;
+use crate::common::error::{Error, Result};
+use crate::net::task::first;
+
+/// How often a node looks after its shards.
+const ROUND: Duration = Duration::from_millis(250);
+/// So many rounds without an election, and shards go to those who are to lead them.
+const CALM: u32 = 8;
+
+/// Runs a node until that is dropped.
+///
+/// # Errors
+/// Why this node cannot be what it was to be, or is no more.
+pub(crate) async fn run(node: &Arc<Node>) -> Result<Infallible> {
+    let identity = match node.accepted() {
+        Some(identity) => identity,
+        None => bootstrap::settle(node).await?,
+    };
+    node.take_up(identity)?;
+    let identity = node.accepted().expect("it was taken up");
+    for shard in &node.taken_up().shards {
+        let supplier: Weak<Node> = Arc::downgrade(node);
+        shard.ledger.set_supplier(supplier);
+    }
+    node.groups().set_own_seat(node.seats().draw(&node.config().name, || node.registry().home().fs.random()));
+    node.start(&identity).await?;
+    // They end with this task.
+    let mut tasks = JoinSet::new();
+    for shard in 0..identity.shards {
+        tasks.spawn(propose(Arc::clone(node), shard));
+        tasks.spawn(heed(Arc::clone(node), shard));
+        let (node, custody) = (Arc::clone(node), Custody { node: Arc::clone(node), id: identity.node, shard });
+        tasks.spawn(async move {
+            let Err(error) = custody.run().await;
+            node.fail(error).await;
+        });
+    }
+    tasks.spawn(arrange(Arc::clone(node), identity.node));
+    tasks.spawn(isr_monitor::run(Arc::clone(node)));
+    tasks.spawn(access_refresh::hear(Arc::clone(node)));
+    tasks.spawn(access_refresh::confirm(Arc::clone(node)));
+    tasks.spawn(txn_timeout::hear(Arc::clone(node)));
+    tasks.spawn(txn_timeout::look_after(Arc::clone(node)));
+    let settling = async {
+        if !identity.founders.is_empty() {
+            bootstrap::found(node, &identity).await?;
+        } else if !node.shard(0).ledger.members().all.contains_key(&identity.node) {
+            bootstrap::arrive(node, identity.node).await;
+        }
+        pending().await
+    };
+    // It may take long, as on a full disk, and others have to lead meanwhile.
+    first(settling, go_round(node)).await
+}
+
+/// Looks after the shards again and again.
+///
+/// # Errors
+/// [`Error::NotAMember`], once this node has left; what one of its replicas could not do (M-3): the others count on it.
+async fn go_round(node: &Node) -> Result<Infallible> {
+    let (mut terms, mut calm, mut lonely) = (Vec::new(), 0, 0);
+    loop {
+        if let Some(ended) = node.failure().or_else(|| node.ended()) {
+            return Err(ended);
+        }
+        blocking(|| node.groups().heed_term());
+        blocking(|| node.seats().look_after());
+        node.note_routes();
+        for shard in node.shard_ids() {
+            node.proposals().line(shard).set_majority(node.is_in_touch(shard));
+        }
+        keep_log_short(node).await;
+        let now: Vec<u64> = node.rafts().iter().map(|raft| raft.metrics().borrow().current_term).collect();
+        calm = if now == terms { calm + 1 } else { 0 };
+        terms = now;
+        reassignment::move_leader(node, calm >= CALM).await;
+        // Who is let go of does not hear it: the others tell it nothing any more.
+        lonely = if node.is_in_touch(0) { 0 } else { lonely + 1 };
+        if (node.is_leaving() || lonely >= CALM) && node.has_left().await {
+            return Err(Error::NotAMember);
+        }
+        sleep(ROUND).await;
+    }
+}
+
+/// Passes on what changes in a shard; and has the groups know whenever this node begins to coordinate them, or ceases to.
+/// Nobody else waits for openraft's own news, which wakes in an order of chance: no simulated run could be repeated.
+async fn heed(node: Arc<Node>, shard: ShardId) {
+    let mut metrics = node.rafts()[shard as usize].metrics();
+    loop {
+        let term = {
+            let now = metrics.borrow_and_update();
+            (now.state == ServerState::Leader).then_some(now.current_term)
+        };
+        // First: groups may wait for the disk.
+        node.shifts().notify_all();
+        if node.proposals().line(shard).set_term(term) && shard == 0 {
+            blocking(|| node.groups().heed_term());
+        }
+        if metrics.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Has shards that keep the log long note how far they are.
+async fn keep_log_short(node: &Node) {
+    let wal = &node.taken_up().wal;
+    for shard in wal.laggards() {
+        let raft = &node.rafts()[shard as usize];
+        let RaftMetrics { last_applied, snapshot, purged, .. } = *raft.metrics().borrow();
+        if purged == last_applied && node.proposals().line(shard).is_remote() {
+            // What fails is tried again in the next round.
+            let _ = blocking(|| wal.carry_forward(shard));
+            continue;
+        }
+        let _ = raft.trigger().snapshot().await;
+        if let Some(noted) = snapshot {
+            let _ = raft.trigger().purge_log(noted.index).await;
+        }
+    }
+    // What it says of the members counts after a restart from the first moment on, and not only once others answer: a node
+    // that does not know of its place believes that it has never heard who may do what.
+    let first = &node.rafts()[0];
+    let is_noted = first.metrics().borrow().snapshot.is_some();
+    if !is_noted && node.members().keys().any(|id| node.is(*id)) {
+        let _ = first.trigger().snapshot().await;
+    }
+}
+
+/// Has the members know where this one is reached, and moves replicas. It waits for others, which the rounds must not.
+async fn arrange(node: Arc<Node>, id: NodeId) {
+    loop {
+        let (address, clients) = (node.config().address.clone(), node.clients());
+        if node.members().get(&id).is_some_and(|member| (&member.address, &member.clients) != (&address, &clients)) {
+            // What fails is tried again in the next round.
+            let _ = node.decide(0, Item::Announce { node: id, address, clients }).await;
+        }
+        reassignment::move_replicas(&node).await;
+        sleep(ROUND).await;
+    }
+}
+
+/// Has everything decided that this node asks of a shard.
+async fn propose(node: Arc<Node>, shard: ShardId) {
+    let Some(Identity { node: id, incarnation, .. }) = node.accepted() else { return };
+    let clock = node.registry().home().clock.clone();
+    let line = node.proposals().line(shard);
+    for number in 1.. {
+        let asked = line.take().await;
+        let items = asked.iter().map(|asked| asked.item.clone()).collect();
+        let late = asked[0].since + node.proposals().patience();
+        let after = match shard {
+            0 => 0,
+            // Who is late asks for nothing.
+            _ => {
+                timeout_at(late, node.shard(0).ledger.prerequisite(node.proposals().line(0).told())).await.unwrap_or(0)
+            }
+        };
+        let command = Command { origin: Origin { node: id, incarnation, number }, at: clock.now().0, after, items };
+        let decided = node.have_decided(shard, command, late).await.map(|(entry, decided)| (entry.index, decided));
+        if let Ok((index, _)) = &decided {
+            line.note_told(*index);
+            if asked.iter().any(Asked::is_change) {
+                let applied = node.shard(shard).ledger.applied();
+                let is_remote = node.until(shard, |_| line.is_remote().then_some(()));
+                // Who is late here finds it done a little later.
+                let _ = timeout_at(late, first(applied.until(*index), is_remote)).await;
+            }
+        }
+        tell_all(asked, decided.map(|(_, decided)| decided));
+    }
+}

@@ -1,0 +1,149 @@
+//! What leaders do when members come and go: the first shard's says where all are to be, and each brings its replicas and
+//! its leadership there. One step at a time, each safe by itself; what cannot be done now is tried again in the next round.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use openraft::{BasicNode, ChangeMembers};
+use tokio::time::timeout;
+
+use crate::cluster::node::Node;
+use crate::cluster::protocol::node::TRY;
+use crate::cluster::raft::command::Item;
+use crate::cluster::raft::snapshot::Member;
+use crate::cluster::raft::{NodeId, ShardId};
+
+/// Takes the next steps with the replicas.
+pub(crate) async fn move_replicas(node: &Node) {
+    if node.leads(0)
+        && let Some(item) = next_decision(node)
+        && node.keep_up().await
+        && next_decision(node) == Some(item.clone())
+    {
+        let _ = node.decide(0, item).await;
+    }
+    for shard in led(node) {
+        // After a start this node goes through placements of the past.
+        if next_change(node, shard).is_some()
+            && node.keep_up().await
+            && let Some(change) = next_change(node, shard)
+            && is_safe(node, shard, &change).await
+        {
+            // Without a majority the engine never answers.
+            let _ = timeout(TRY, node.rafts()[shard as usize].change_membership(change, true)).await;
+        }
+    }
+}
+
+/// A placement that fits the members, or the end of one that has given up its shards.
+fn next_decision(node: &Node) -> Option<Item> {
+    let (before, staying) = (node.ledger()?.placement(), Vec::from_iter(staying(node).into_keys()));
+    staying.first()?;
+    let mut placement = before.clone();
+    if placement.replication_factor == 0 {
+        placement.replication_factor = node.config().replication_factor;
+    }
+    placement.spread(&staying, node.rafts().len());
+    if placement != before {
+        return Some(Item::Place(placement));
+    }
+    let is_out = |id: &NodeId| node.outlines().all(|outline| outline.has_let_go(*id));
+    let mut leaving = node.members().into_iter().filter(|(_, member)| member.is_leaving).map(|(id, _)| id);
+    leaving.find(is_out).map(|node| Item::Forget { node })
+}
+
+/// New replicas learn, then they vote in place of the old ones, then those go. All members learn of the first shard.
+fn next_change(node: &Node, shard: ShardId) -> Option<ChangeMembers<NodeId, BasicNode>> {
+    let (now, wanted) = (node.own_outline(shard), BTreeSet::from_iter(node.ledger()?.voters_for(shard)));
+    let mut holders = staying(node);
+    holders.retain(|id, _| shard == 0 || wanted.contains(id));
+    if wanted.is_empty() || !wanted.iter().all(|id| holders.contains_key(id)) {
+        return None; // The placement is still to come.
+    }
+    let new = holders.iter().filter(|(id, _)| !now.has(**id));
+    let new: BTreeMap<_, _> = new.map(|(id, member)| (*id, BasicNode::new(&member.address))).collect();
+    if !new.is_empty() {
+        return Some(ChangeMembers::AddNodes(new));
+    }
+    // No other shard goes on where the first one does not.
+    let may_go = |id: &NodeId| {
+        !holders.contains_key(id) && (shard != 0 || node.outlines().skip(1).all(|other| other.has_let_go(*id)))
+    };
+    let gone: BTreeSet<NodeId> = now.learners.iter().copied().filter(may_go).collect();
+    if !gone.is_empty() {
+        return Some(ChangeMembers::RemoveNodes(gone));
+    }
+    let mut voters = wanted;
+    // A leader that is to go hands over first, to one that votes by then.
+    voters.insert(now.node);
+    (!now.is_settled || voters != BTreeSet::from_iter(now.voters)).then_some(ChangeMembers::ReplaceAllVoters(voters))
+}
+
+/// Whether those that are to get a vote have the records, and most of all that are to vote are there with theirs.
+async fn is_safe(node: &Node, shard: ShardId, change: &ChangeMembers<NodeId, BasicNode>) -> bool {
+    let ChangeMembers::ReplaceAllVoters(voters) = change else { return true };
+    let (now, mut ready) = (node.own_outline(shard), 0);
+    for id in voters {
+        match if *id == now.node { now.is_complete } else { node.is_ready(shard, *id).await } {
+            true => ready += 1,
+            false if now.voters.contains(id) => {}
+            false => return false,
+        }
+    }
+    ready > voters.len() / 2
+}
+
+/// Has one shard of this node go to its preferred leader, in calm times. One that this node cannot or is not to lead goes to
+/// anybody, and at once.
+pub(crate) async fn move_leader(node: &Node, is_calm: bool) {
+    let is_fit = node.is_fit();
+    for shard in led(node) {
+        let wanted = node.shard(0).ledger.voters_for(shard);
+        let heirs = match wanted.iter().position(|id| node.is(*id)) {
+            _ if !is_fit || !node.is_complete(shard) => heirs(node, shard),
+            // Only to an in-sync replica: if all have such a segment, leadership must not go round in circles.
+            _ if node.has_unrepaired_segment(shard) => node.in_sync(shard),
+            None => wanted,
+            Some(1..) if is_calm && node.in_sync(shard).contains(&wanted[0]) => vec![wanted[0]],
+            Some(_) => continue,
+        };
+        if hand_over(node, shard, &heirs).await {
+            return;
+        }
+    }
+}
+
+/// Has others lead what this node leads, since it is about to end.
+pub(crate) async fn retire(node: &Node) {
+    for shard in led(node) {
+        hand_over(node, shard, &heirs(node, shard)).await;
+    }
+}
+
+/// The voters of a shard that stay, in another order for each shard.
+fn heirs(node: &Node, shard: ShardId) -> Vec<NodeId> {
+    let (members, mut heirs) = (node.members(), node.own_outline(shard).voters);
+    // A node without space may not have heard of the members yet.
+    heirs.retain(|id| members.get(id).is_none_or(|member| !member.is_leaving));
+    let first = shard as usize % heirs.len().max(1);
+    heirs.rotate_left(first);
+    heirs
+}
+
+/// Has the first of these lead a shard that can. Whether one does.
+async fn hand_over(node: &Node, shard: ShardId, heirs: &[NodeId]) -> bool {
+    let now = node.own_outline(shard);
+    for heir in heirs.iter().filter(|heir| **heir != now.node && now.voters.contains(heir)) {
+        if node.hand_over(shard, *heir).await {
+            return true;
+        }
+    }
+    false
+}
+
+fn led(node: &Node) -> Vec<ShardId> {
+    node.shard_ids().filter(|shard| node.leads(*shard)).collect()
+}
+
+fn staying(node: &Node) -> BTreeMap<NodeId, Member> {
+    node.members().into_iter().filter(|(_, member)| !member.is_leaving).collect()
+}

@@ -1,0 +1,274 @@
+//! Transactions of Kafka's clients over three nodes, by what their handlers call: so a batch can be late, and a coordinator
+//! be lost between two steps.
+//!
+//! What fails in the field: a record that comes behind the abort of its transaction and is read as if it counted, and readers
+//! who wait for ever for a transaction that nobody ends.
+
+use std::net::TcpListener;
+use std::path::Path;
+use std::sync::Arc;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use crate::batch::header::{ATTRIBUTES_AT, CRC_AT, TRANSACTIONAL_BIT, crc_of, put_field};
+use crate::batch::txn_marker::Outcome;
+use crate::batch::{BatchBuilder, ProducerStamp};
+use crate::broker::Broker;
+use crate::broker::partition::Partition;
+use crate::broker::state_store::changelog::Journal;
+use crate::cluster::config::Cluster;
+use crate::common::config::Visibility;
+use crate::common::error::Result;
+use crate::common::record::Record;
+use crate::common::types::{Offset, Timestamp};
+use crate::kafka::protocol::error_code;
+use crate::kafka::txn::coordinator::{Book, Transactions};
+use crate::kafka::txn::metadata::{Claim, PendingCommit, Stage};
+use crate::log::writer::Appending;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+    let since = Instant::now();
+    while !is_so() {
+        assert!(since.elapsed() < Duration::from_secs(60), "{what} takes too long");
+        sleep(Duration::from_millis(5));
+    }
+}
+
+fn seeds<const COUNT: usize>() -> [String; COUNT] {
+    let listeners = [(); COUNT].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
+    listeners.map(|listener| listener.local_addr().expect("it is bound").to_string())
+}
+
+/// A node in a cluster of two shards, founded by the first three. It has a directory, or none.
+fn node(at: usize, seeds: &[String], dir: Option<&Path>) -> Broker {
+    let cluster = Cluster::new(["a", "b", "c", "d"][at], &seeds[at]).seeds(&seeds[..3]).bootstrap_expect(3);
+    let builder = match dir {
+        Some(dir) => Broker::builder().data_dir(dir.join(at.to_string())).min_free_bytes(0),
+        None => Broker::builder().in_memory(),
+    };
+    builder.cluster(cluster.shards(2).insecure()).open().expect("a node")
+}
+
+/// Three nodes with a topic `t`, and the place of the one that coordinates. Of two shards it leads one alone.
+fn open() -> (Vec<Broker>, usize) {
+    let seeds = seeds::<3>();
+    let nodes: Vec<_> = (0..3).map(|at| node(at, &seeds, None)).collect();
+    make_topic(&nodes);
+    let coordinator = coordinator(&nodes);
+    (nodes, coordinator)
+}
+
+fn make_topic(nodes: &[Broker]) {
+    nodes[0].topic("t").partitions(2).create().expect("made");
+    until("the topic", || nodes.iter().all(|node| node.topic("t").open().is_ok()));
+}
+
+fn coordinator(nodes: &[Broker]) -> usize {
+    let mut found = None;
+    until("a coordinator", || {
+        found = nodes.iter().position(|node| {
+            let replication = node.registry().home().replication.get();
+            replication.expect("it is a node").term().is_some()
+        });
+        found.is_some()
+    });
+    found.expect("it was found")
+}
+
+fn partition(node: &Broker, index: u32) -> Arc<Partition> {
+    Arc::clone(node.topic("t").open().expect("it is there").partition(index).expect("it has two"))
+}
+
+fn book(coordinator: &Broker) -> Arc<Book> {
+    Transactions::open(coordinator).expect("they are kept there")
+}
+
+/// A transactional producer.
+struct Loader {
+    name: &'static str,
+    id: i64,
+    epoch: i16,
+}
+
+impl Loader {
+    fn begin(coordinator: &Broker, name: &'static str, timeout: Duration) -> Self {
+        let begun = book(coordinator).begin(coordinator, Claim { name, id: -1, epoch: -1 }, timeout);
+        let (id, epoch) = begun.expect("it may");
+        Self { name, id, epoch }
+    }
+
+    fn claim(&self) -> Claim<'static> {
+        Claim { name: self.name, id: self.id, epoch: self.epoch }
+    }
+
+    fn add(&self, coordinator: &Broker) {
+        let partitions = [partition(coordinator, 0), partition(coordinator, 1)];
+        book(coordinator).add(coordinator, self.claim(), &partitions).expect("it may");
+    }
+
+    fn end(&self, coordinator: &Broker, outcome: Outcome) {
+        book(coordinator).end(coordinator, self.claim(), outcome).expect("it ends");
+    }
+
+    /// Has a batch decided, by whichever node has it: as if it had been on its way there since before anything else.
+    fn send(&self, node: &Broker, index: u32, base_sequence: i32) -> Result<Offset> {
+        let mut builder = BatchBuilder::new();
+        builder.stamp(ProducerStamp { id: self.id, epoch: self.epoch, base_sequence });
+        builder.push(&Record::new(b"value"), Timestamp(0)).expect("it fits");
+        let mut bytes = builder.take();
+        put_field(&mut bytes, ATTRIBUTES_AT, TRANSACTIONAL_BIT.to_be_bytes());
+        let crc = crc_of(&bytes);
+        put_field(&mut bytes, CRC_AT, crc.to_be_bytes());
+        partition(node, index).append(Appending { bytes: &mut bytes, count: 1, max_timestamp: Timestamp(0) })
+    }
+}
+
+/// How far readers of committed records come, and how far there is anything.
+fn ends(node: &Broker, index: u32) -> (Offset, Offset) {
+    let partition = partition(node, index);
+    let visible = partition.log().visible_end(Visibility::Committed);
+    let book = Transactions::of(node).book().expect("it is read");
+    (book.map_or(visible, |book| book.stable_end(partition.log().place(), visible)), visible)
+}
+
+/// Whether readers of committed records see all there is, on all nodes.
+fn is_all_over(nodes: &[Broker]) -> bool {
+    let is_over = |node: &Broker| (0..2).all(|index| ends(node, index).0 == ends(node, index).1);
+    nodes.iter().all(is_over)
+}
+
+/// What readers of a partition on a node are told of aborted transactions: first offsets and producers.
+fn aborted(node: &Broker, index: u32) -> Vec<(Offset, i64)> {
+    let (partition, book) = (partition(node, index), Transactions::of(node).book().expect("it is read"));
+    let aborted = book.map(|book| book.aborted(partition.log().place(), 0..partition.log().end()));
+    aborted.into_iter().flatten().map(|(offsets, id)| (offsets.start, id)).collect()
+}
+
+#[test]
+fn a_batch_that_comes_behind_the_end_of_its_transaction_is_refused_by_all_nodes() {
+    let (nodes, at) = open();
+    let (coordinator, other) = (&nodes[at], &nodes[(at + 1) % 3]);
+    let loader = Loader::begin(coordinator, "loader", TIMEOUT);
+    let refused = |sent: Result<Offset>| sent.map_err(|error| error.kind());
+    assert_eq!(refused(loader.send(other, 0, 0)), Err("no_transaction"), "before it has begun");
+    for (sequence, outcome) in [(0, Outcome::Aborted), (1, Outcome::Committed)] {
+        loader.add(coordinator);
+        for index in 0..2 {
+            loader.send(other, index, sequence).expect("it is open");
+            let (stable, visible) = ends(other, index);
+            assert!(stable < visible, "partition {index} has something that may be aborted: {stable} of {visible}");
+        }
+        loader.end(coordinator, outcome);
+        for node in &nodes {
+            assert_eq!(refused(loader.send(node, 0, sequence + 1)), Err("no_transaction"), "{outcome:?}");
+        }
+    }
+    // Whoever is not sure what has come of a batch goes on under the next epoch, and so does its successor.
+    let successor = Loader::begin(coordinator, "loader", TIMEOUT);
+    successor.add(coordinator);
+    assert_eq!(refused(loader.send(other, 0, 2)), Err("producer_fenced"));
+    successor.send(other, 0, 0).expect("it is open");
+    successor.end(coordinator, Outcome::Committed);
+    until("all read of the abort", || nodes.iter().all(|node| aborted(node, 0) == [(0, loader.id)]));
+    until("the last marker", || partition(other, 0).log().end() >= 6);
+    assert_eq!(partition(other, 0).log().end(), 6, "three records and their markers");
+}
+
+#[test]
+fn what_a_lost_coordinator_has_decided_the_next_one_carries_out_by_itself() {
+    let (mut nodes, at) = open();
+    let begin = |name| Loader::begin(&nodes[at], name, TIMEOUT);
+    let [kept, dropped] = ["kept", "dropped"].map(begin);
+    for loader in [&kept, &dropped] {
+        loader.add(&nodes[at]);
+        (0..2).for_each(|index| _ = loader.send(&nodes[(at + 1) % 3], index, 0).expect("it is open"));
+    }
+    let place = partition(&nodes[at], 0).log().place();
+    let commit = PendingCommit { offset: 7, leader_epoch: None, metadata: String::new() };
+    let book = book(&nodes[at]);
+    book.commit_later(&nodes[at], kept.claim(), "readers", vec![(place, commit)]).expect("it may");
+    // It gets no further than that.
+    let endings = [&kept, &dropped].map(|loader| book.ending(loader.name));
+    let held = endings.each_ref().map(|ending| ending.lock());
+    book.decide(kept.name, Stage::Committing);
+    book.decide(dropped.name, Stage::Aborting);
+    assert!(!is_all_over(&nodes), "nothing is done about it yet");
+    drop(book);
+    nodes.remove(at).close(Duration::from_secs(30)).expect("closed");
+    drop(held);
+
+    until("the next one does it", || is_all_over(&nodes));
+    for node in &nodes {
+        let told = [aborted(node, 0), aborted(node, 1)].concat();
+        assert!(told.len() == 2 && told.iter().all(|(_, id)| *id == dropped.id), "{told:?} but for {}", kept.id);
+    }
+    let offsets = nodes[coordinator(&nodes)].all_groups().offsets().expect("they are kept there");
+    assert_eq!(offsets.committed("readers", place.0, place.1), Some(7));
+}
+
+#[test]
+fn a_transaction_whose_time_is_up_is_given_up_though_nobody_asks() {
+    let (nodes, at) = open();
+    let loader = Loader::begin(&nodes[at], "loader", Duration::from_secs(5));
+    loader.add(&nodes[at]);
+    loader.send(&nodes[at], 1, 0).expect("it is open");
+    until("somebody gives it up", || nodes.iter().all(|node| aborted(node, 1) == [(0, loader.id)]));
+    assert!(is_all_over(&nodes));
+    let ended = book(&nodes[at]).end(&nodes[at], loader.claim(), Outcome::Committed);
+    assert_eq!(ended, Err(error_code::PRODUCER_FENCED));
+}
+
+#[test]
+fn a_coordinator_that_was_succeeded_and_has_not_heard_of_it_tells_nobody_that_all_is_well() {
+    let (nodes, at) = open();
+    let loader = Loader::begin(&nodes[at], "loader", TIMEOUT);
+    loader.add(&nodes[at]);
+    loader.end(&nodes[at], Outcome::Committed);
+    loader.end(&nodes[at], Outcome::Committed);
+    let book = book(&nodes[at]);
+    // Another keeps the book: perhaps the producer has gone on there, and this is about its next transaction.
+    Journal::open(nodes[(at + 1) % 3].registry(), "__transaction_state", |_, _| Ok(())).expect("claimed");
+    let ended = book.end(&nodes[at], loader.claim(), Outcome::Committed);
+    assert_eq!(ended, Err(error_code::NOT_COORDINATOR));
+    assert_eq!(book.refuse(error_code::PRODUCER_FENCED), error_code::NOT_COORDINATOR);
+}
+
+/// Has a node note how far its shards are, and forget how they came there.
+fn checkpoint(node: &Broker) {
+    let cluster = node.cluster().expect("a cluster");
+    for raft in cluster.node().expect("it is a member").rafts() {
+        let noted = || raft.metrics().borrow().snapshot.map(|noted| noted.index);
+        let applied = raft.metrics().borrow().last_applied.map(|applied| applied.index);
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        // The engine passes over it while it is making one.
+        until("it is noted", || runtime.block_on(raft.trigger().snapshot()).is_ok() && noted() >= applied);
+        runtime.block_on(raft.trigger().purge_log(noted().expect("it was noted"))).expect("it runs");
+        until("the rest is gone", || raft.metrics().borrow().purged.map(|purged| purged.index) >= applied);
+    }
+}
+
+#[test]
+fn a_replica_that_comes_back_or_is_new_knows_which_transactions_are_open() {
+    let (dir, seeds) = (tempfile::tempdir().expect("a directory"), seeds::<4>());
+    let open = |at| node(at, &seeds, Some(dir.path()));
+    let mut nodes: Vec<_> = (0..3).map(open).collect();
+    make_topic(&nodes);
+    let at = coordinator(&nodes);
+    let loader = Loader::begin(&nodes[at], "loader", TIMEOUT);
+    loader.add(&nodes[at]);
+    loader.send(&nodes[at], 0, 0).expect("it is open");
+    nodes.iter().for_each(checkpoint);
+
+    let back = (at + 1) % 3;
+    nodes.remove(back).close(Duration::from_secs(30)).expect("closed");
+    nodes.insert(back, open(back));
+    nodes.push(open(3));
+    until("they have heard of it", || nodes.iter().all(|node| node.topic("t").open().is_ok()));
+    let at = coordinator(&nodes);
+    loader.send(&nodes[at], 0, 1).expect("it is open");
+    until("all have it", || nodes.iter().all(|node| partition(node, 0).log().end() == 2));
+    loader.end(&nodes[at], Outcome::Committed);
+    until("it is over everywhere", || nodes.iter().all(|node| ends(node, 0) == (3, 3)));
+}

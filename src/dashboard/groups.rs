@@ -1,0 +1,144 @@
+//! All groups, and one with its members and how far it is in each partition.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::Serialize;
+
+use crate::broker::Broker;
+use crate::broker::group::state_machine::GroupState;
+use crate::clients::admin::GroupMember;
+use crate::common::error::{Error, Result};
+use crate::common::types::{TopicName, TopicPartition};
+use crate::dashboard::Dashboard;
+use crate::dashboard::query::{Question, page, refused};
+use crate::monitoring::{GroupPartition, GroupSnapshot};
+
+/// Members of one group that are shown.
+const MEMBERS_MAX: usize = 200;
+/// Topics and partitions that are named beside a group or member.
+const NAMED_MAX: usize = 5;
+
+#[derive(Serialize)]
+pub(super) struct Groups {
+    /// Groups that fit what was asked for.
+    matching: usize,
+    groups: Vec<Row>,
+}
+
+#[derive(Serialize)]
+struct Row {
+    name: String,
+    state: GroupState,
+    members: usize,
+    /// The first of its topics, and how many there are.
+    topics: Vec<TopicName>,
+    topic_count: usize,
+    lag: u64,
+    /// Seconds.
+    oldest_unread_age: Option<f64>,
+}
+
+impl Row {
+    fn new(group: &GroupSnapshot) -> Self {
+        let topics: BTreeSet<&TopicName> = group.partitions.iter().map(|it| &it.partition.topic).collect();
+        Self {
+            name: group.group.clone(),
+            state: group.state,
+            members: group.members.len(),
+            topic_count: topics.len(),
+            topics: topics.into_iter().take(NAMED_MAX).cloned().collect(),
+            lag: group.lag(),
+            oldest_unread_age: group.oldest_unread_age().as_ref().map(Duration::as_secs_f64),
+        }
+    }
+}
+
+#[derive(Serialize)]
+pub(super) struct Group {
+    name: String,
+    state: GroupState,
+    generation: u32,
+    lag: u64,
+    oldest_unread_age: Option<f64>,
+    member_count: usize,
+    members: Vec<Member>,
+    partition_count: usize,
+    partitions: Vec<Partition>,
+}
+
+#[derive(Serialize)]
+struct Member {
+    id: String,
+    instance: Option<String>,
+    /// Seconds since it polled; `None` for one that is away.
+    idle: Option<f64>,
+    partition_count: usize,
+    partitions: Vec<String>,
+}
+
+impl Member {
+    fn new(member: &GroupMember) -> Self {
+        Self {
+            id: member.id.clone(),
+            instance: member.instance.clone(),
+            idle: member.idle.as_ref().map(Duration::as_secs_f64),
+            partition_count: member.partitions.len(),
+            partitions: member.partitions.iter().take(NAMED_MAX).map(ToString::to_string).collect(),
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct Partition {
+    #[serde(flatten)]
+    place: GroupPartition,
+    /// Who reads it.
+    member: Option<String>,
+}
+
+impl Dashboard {
+    /// A page of the table of groups.
+    pub(super) fn groups(&self, broker: &Broker, question: &Question<'_>) -> Result<Groups> {
+        let (snapshot, fits) = (self.watch.snapshot(broker)?, question.finds());
+        let mut groups: Vec<&GroupSnapshot> = snapshot.groups.iter().filter(|group| fits(&group.group)).collect();
+        match question.text("sort").unwrap_or("lag") {
+            "name" => {}
+            "lag" => groups.sort_by_cached_key(|group| Reverse(group.lag())),
+            "age" => groups.sort_by_cached_key(|group| Reverse(group.oldest_unread_age())),
+            "members" => groups.sort_by_key(|group| Reverse(group.members.len())),
+            other => return Err(refused("sort", other, "name, members, lag and age are columns")),
+        }
+        let matching = groups.len();
+        Ok(Groups { matching, groups: page(groups, question.rows()?).into_iter().map(Row::new).collect() })
+    }
+
+    /// One group, with a page of its partitions, those first in which it is furthest behind.
+    pub(super) fn group(&self, broker: &Broker, question: &Question<'_>) -> Result<Group> {
+        let (snapshot, name) = (self.watch.snapshot(broker)?, question.required("name")?);
+        let unknown = || Error::UnknownGroup { group: name.into() };
+        let group = snapshot.groups.iter().find(|group| group.group == name).ok_or_else(unknown)?;
+        let mut readers: BTreeMap<&TopicPartition, &str> = BTreeMap::new();
+        for member in &group.members {
+            readers.extend(member.partitions.iter().map(|partition| (partition, &*member.id)));
+        }
+        let mut partitions: Vec<&GroupPartition> = group.partitions.iter().collect();
+        partitions.sort_by_key(|partition| Reverse(partition.lag));
+        let partition = |place: &GroupPartition| Partition {
+            place: place.clone(),
+            member: readers.get(&place.partition).map(|id| (*id).to_owned()),
+        };
+        Ok(Group {
+            name: group.group.clone(),
+            state: group.state,
+            generation: group.generation,
+            lag: group.lag(),
+            oldest_unread_age: group.oldest_unread_age().as_ref().map(Duration::as_secs_f64),
+            member_count: group.members.len(),
+            members: group.members.iter().take(MEMBERS_MAX).map(Member::new).collect(),
+            partition_count: partitions.len(),
+            partitions: page(partitions, question.rows()?).into_iter().map(partition).collect(),
+        })
+    }
+}

@@ -1,0 +1,186 @@
+//! Rates over the last minutes, by topic: what is appended and what is read.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::time::Duration;
+
+use serde::Serialize;
+
+use crate::common::types::TopicName;
+use crate::platform::counter::PartitionMetrics;
+
+/// How often everything is looked at.
+pub(super) const STEP: Duration = Duration::from_secs(2);
+/// So many rates are kept: three minutes.
+const KEPT: usize = 90;
+/// What is said to be the rate now is that of so many of the last.
+const NOW: usize = 3;
+
+/// What has gone through a topic since its partitions were opened.
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct Flow {
+    pub(super) records_in: u64,
+    pub(super) bytes_in: u64,
+    pub(super) bytes_out: u64,
+}
+
+impl Flow {
+    pub(super) fn add(&mut self, metrics: &PartitionMetrics) {
+        self.records_in += metrics.records_appended;
+        self.bytes_in += metrics.bytes_appended;
+        self.bytes_out += metrics.bytes_read;
+    }
+}
+
+/// By the second. Whole tenths, so that they are short in JSON.
+#[derive(Clone, Copy, PartialEq, Default, Debug)]
+struct Rates {
+    records_in: f32,
+    bytes_in: f32,
+    bytes_out: f32,
+}
+
+/// All topics that are open, and all of them together.
+#[derive(Default, Debug)]
+pub(super) struct History {
+    last: Option<Duration>,
+    /// Rates that there could be.
+    looks: usize,
+    all: Series,
+    topics: HashMap<TopicName, Series>,
+}
+
+/// One topic.
+#[derive(Default, Debug)]
+struct Series {
+    flow: Flow,
+    /// Up to now, as far back as there was anything; of a topic where nothing happens there is none.
+    rates: VecDeque<Rates>,
+}
+
+/// Rates over the last minutes, the last one now. Where there are fewer than looks there was nothing before.
+#[derive(Serialize, Default, Debug)]
+pub(super) struct Told {
+    /// Records appended a second, now.
+    records_in_now: f32,
+    bytes_in_now: f32,
+    bytes_out_now: f32,
+    records_in: Vec<f32>,
+    bytes_in: Vec<f32>,
+    bytes_out: Vec<f32>,
+}
+
+impl History {
+    /// Notes what has gone through by now, at an uptime.
+    pub(super) fn look(&mut self, now: Duration, flows: HashMap<TopicName, Flow>) {
+        let elapsed = self.last.map(|last| now.saturating_sub(last));
+        if elapsed.is_some_and(|elapsed| elapsed.is_zero()) {
+            // A clock that stands still: there are no rates.
+            return;
+        }
+        self.last = Some(now);
+        self.looks = (self.looks + usize::from(elapsed.is_some())).min(KEPT);
+        let open: HashSet<&TopicName> = flows.keys().collect();
+        self.topics.retain(|name, _| open.contains(name));
+        let mut sum = Rates::default();
+        for (name, flow) in flows {
+            let series = self.topics.entry(name);
+            let is_known = matches!(series, std::collections::hash_map::Entry::Occupied(_));
+            let series = series.or_default();
+            // What was there when the topic was first looked at has not come just now.
+            let rates = elapsed.filter(|_| is_known).map_or_else(Rates::default, |elapsed| series.rates(flow, elapsed));
+            series.flow = flow;
+            series.push(rates);
+            sum.records_in += rates.records_in;
+            sum.bytes_in += rates.bytes_in;
+            sum.bytes_out += rates.bytes_out;
+        }
+        self.all.push(sum);
+    }
+
+    /// How many rates there could be.
+    pub(super) fn looks(&self) -> usize {
+        self.looks
+    }
+
+    pub(super) fn all(&self) -> Told {
+        self.all.tell()
+    }
+
+    /// Bytes a second that are appended and read now.
+    pub(super) fn busy(&self, name: &TopicName) -> (u64, u64) {
+        // No rate is negative, and none that large.
+        self.topics.get(name).map(Series::tell).map_or((0, 0), |it| (it.bytes_in_now as u64, it.bytes_out_now as u64))
+    }
+
+    pub(super) fn topic(&self, name: &TopicName) -> Told {
+        self.topics.get(name).map(Series::tell).unwrap_or_default()
+    }
+}
+
+impl Series {
+    fn rates(&self, flow: Flow, elapsed: Duration) -> Rates {
+        let rate = |now: u64, before: u64| {
+            // Deleted and made anew it counts from 0.
+            let passed = now.checked_sub(before).unwrap_or(now);
+            ((passed as f64 / elapsed.as_secs_f64() * 10.0).round() / 10.0) as f32
+        };
+        Rates {
+            records_in: rate(flow.records_in, self.flow.records_in),
+            bytes_in: rate(flow.bytes_in, self.flow.bytes_in),
+            bytes_out: rate(flow.bytes_out, self.flow.bytes_out),
+        }
+    }
+
+    fn push(&mut self, rates: Rates) {
+        self.rates.push_back(rates);
+        if self.rates.len() > KEPT {
+            self.rates.pop_front();
+        }
+        while self.rates.front().is_some_and(|first| *first == Rates::default()) {
+            self.rates.pop_front();
+        }
+    }
+
+    fn tell(&self) -> Told {
+        let all = |of: fn(&Rates) -> f32| self.rates.iter().map(of).collect::<Vec<_>>();
+        let now = |rates: &[f32]| rates.iter().rev().take(NOW).fold(0.0, |sum, rate| sum + rate) / NOW as f32;
+        let (records_in, bytes_in, bytes_out) =
+            (all(|it| it.records_in), all(|it| it.bytes_in), all(|it| it.bytes_out));
+        Told {
+            records_in_now: now(&records_in),
+            bytes_in_now: now(&bytes_in),
+            bytes_out_now: now(&bytes_out),
+            records_in,
+            bytes_in,
+            bytes_out,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn flows(records_in: u64) -> HashMap<TopicName, Flow> {
+        let name = TopicName::new("t").expect("a name");
+        HashMap::from([(name, Flow { records_in, ..Flow::default() })])
+    }
+
+    #[test]
+    fn a_rate_is_what_has_come_since_the_last_look() {
+        let (mut history, name) = (History::default(), TopicName::new("t").expect("a name"));
+        let mut look = |second: u64, records: u64| {
+            history.look(Duration::from_secs(second), flows(records));
+            (history.topic(&name).records_in, history.looks())
+        };
+        assert_eq!(look(0, 1000), (vec![], 0), "nobody knows when they came");
+        assert_eq!(look(2, 1000), (vec![], 1));
+        assert_eq!(look(4, 1030), (vec![15.0], 2));
+        assert_eq!(look(4, 1030), (vec![15.0], 2), "no time has passed");
+        assert_eq!(look(8, 2), (vec![15.0, 0.5], 3), "it was made anew");
+        for second in 9..9 + KEPT as u64 {
+            look(second, 2);
+        }
+        assert_eq!(look(200, 2), (vec![], KEPT), "what was is forgotten");
+    }
+}

@@ -1,0 +1,83 @@
+//! Which requests are answered: those that a person's own browser makes for this page, and not for another one.
+//!
+//! A page elsewhere can have the browsers of its visitors ask what it likes, also by a name of its own. It cannot choose
+//! what the browser says of it.
+
+use crate::net::http::host_check::Names;
+use crate::net::http::{Page, Request};
+
+/// What a port checks.
+#[derive(Debug)]
+pub(super) struct Guard {
+    /// `None` with TLS: then a name is proven by its certificate.
+    names: Option<Names>,
+}
+
+impl Guard {
+    pub(super) fn new(is_encrypted: bool, advertised: Option<&(String, u16)>) -> Self {
+        Self { names: (!is_encrypted).then(|| Names::new(advertised)) }
+    }
+
+    /// Refuses what another page asks for, and what comes by a name that could be another's.
+    ///
+    /// # Errors
+    /// What to answer.
+    pub(super) fn check(&self, request: &Request) -> Result<(), Page> {
+        let mut hosts = request.header("host");
+        let (Some(host), None) = (hosts.next(), hosts.next()) else {
+            return Err(Page::failure("400 Bad Request", "a request says once to which host it goes\n"));
+        };
+        self.names.as_ref().map_or(Ok(()), |names| names.check(request))?;
+        let is_same = |origin: &str| origin.split_once("://").is_some_and(|(_, theirs)| theirs == host);
+        let is_theirs = |site: &str| !matches!(site, "same-origin" | "none");
+        // Following a link to the page is fine: there is nothing in it.
+        let is_link = request.path == "/" && request.header("sec-fetch-mode").eq(["navigate"]);
+        if !request.header("origin").all(is_same) || request.header("sec-fetch-site").any(is_theirs) && !is_link {
+            return Err(Page::failure("403 Forbidden", "another page has asked for this\n"));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::net::http;
+
+    fn admits(guard: &Guard, head: &str) -> bool {
+        let request = http::read(format!("GET {head}\r\n\r\n").as_bytes()).expect("a request").expect("all of it");
+        guard.check(&request).is_ok()
+    }
+
+    #[test]
+    fn only_a_browser_that_shows_this_very_page_is_answered() {
+        let advertised = ("broker.example".to_string(), 80);
+        let (plain, named) = (Guard::new(false, None), Guard::new(false, Some(&advertised)));
+        let (tls, api) = (Guard::new(true, None), "/api/topics HTTP/1.1\r\nHost:");
+        for host in ["127.0.0.1:8080", "localhost", "LOCALHOST:1", "[::1]:8080", "10.0.0.1"] {
+            assert!(admits(&plain, &format!("{api} {host}")), "{host}");
+        }
+        for host in ["evil.example:8080", "127.0.0.1.evil.example", "[::1].evil.example", "localhost.evil", "", "["] {
+            assert!(!admits(&plain, &format!("{api} {host}")), "{host}");
+        }
+        assert!(admits(&named, &format!("{api} broker.example:8080")) && !admits(&named, &format!("{api} other")));
+        assert!(admits(&tls, &format!("{api} whoever.has.the.certificate")));
+        assert!(!admits(&tls, "/ HTTP/1.1") && !admits(&tls, &format!("{api} a\r\nHost: b")));
+    }
+
+    #[test]
+    fn what_another_page_asks_for_is_refused_but_a_link_leads_here() {
+        let guard = Guard::new(false, None);
+        let ask = |path: &str, more: &str| admits(&guard, &format!("{path} HTTP/1.1\r\nHost: localhost:80\r\n{more}"));
+        assert!(ask("/api/topics", "Sec-Fetch-Site: same-origin") && ask("/api/topics", "Sec-Fetch-Site: none"));
+        assert!(ask("/api/topics", "Origin: http://localhost:80"));
+        for theirs in
+            ["Sec-Fetch-Site: cross-site", "Sec-Fetch-Site: same-site", "Origin: null", "Origin: http://localhost"]
+        {
+            assert!(!ask("/api/topics", theirs), "{theirs}");
+        }
+        assert!(ask("/", "Sec-Fetch-Site: cross-site\r\nSec-Fetch-Mode: navigate"));
+        assert!(!ask("/", "Sec-Fetch-Site: cross-site\r\nSec-Fetch-Mode: no-cors"));
+        assert!(!ask("/api/topics", "Sec-Fetch-Site: cross-site\r\nSec-Fetch-Mode: navigate"));
+    }
+}

@@ -1,0 +1,152 @@
+//! The broker at a glance.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use serde::Serialize;
+
+use crate::broker::Broker;
+use crate::broker::extensions::ClientSnapshot;
+use crate::cluster::{ClusterStatus, MemberStatus, ShardStatus};
+use crate::common::error::Result;
+use crate::common::types::Timestamp;
+use crate::dashboard::history::{self, STEP};
+use crate::dashboard::topics::Size;
+use crate::dashboard::{Dashboard, sampler};
+use crate::monitoring::{DiskSnapshot, MemoryTopicSnapshot, QueueSnapshot};
+use crate::platform::counter::PortMetrics;
+
+/// Rows of a table that is not the main thing.
+const ROWS_MAX: usize = 50;
+
+#[derive(Serialize)]
+pub(super) struct Overview {
+    version: &'static str,
+    at: Timestamp,
+    /// What keeps the broker from serving everybody, in sentences.
+    unready: Vec<String>,
+    disk: DiskSnapshot,
+    /// Without the broker's own.
+    topics: usize,
+    partitions: u32,
+    /// Topics that nobody has opened since the broker was: they are not in the size.
+    closed: usize,
+    size: Size,
+    groups: usize,
+    /// Groups that are behind, and by how many records all together.
+    groups_behind: usize,
+    lag: u64,
+    rates: history::Told,
+    /// How many rates there could be, and the seconds between two.
+    looks: usize,
+    step: u64,
+    alerts: Vec<sampler::Told>,
+    ports: Vec<Port>,
+    /// The first of those who are connected there, and how many there are.
+    clients: Vec<ClientSnapshot>,
+    client_count: usize,
+    queues: Vec<QueueSnapshot>,
+    memory_topics: Vec<MemoryTopicSnapshot>,
+    /// `None` where the broker is alone.
+    cluster: Option<Cluster>,
+}
+
+#[derive(Serialize)]
+struct Port {
+    addr: SocketAddr,
+    metrics: PortMetrics,
+}
+
+/// The nodes, as this one knows them.
+#[derive(Serialize)]
+struct Cluster {
+    id: Option<String>,
+    node: Option<u64>,
+    is_short_of_space: bool,
+    failure: Option<String>,
+    members: Vec<Member>,
+    shards: Vec<Shard>,
+}
+
+#[derive(Serialize)]
+struct Member {
+    id: u64,
+    name: String,
+    address: String,
+    is_leaving: bool,
+    /// Shards that it leads.
+    leads: usize,
+}
+
+#[derive(Serialize)]
+struct Shard {
+    leader: Option<u64>,
+    term: u64,
+    voters: Vec<u64>,
+    learners: Vec<u64>,
+    /// By how many decisions each node is behind, as far as this one knows: itself, and all where it leads.
+    behind: BTreeMap<u64, u64>,
+}
+
+impl Dashboard {
+    pub(super) fn overview(&self, broker: &Broker) -> Result<Overview> {
+        let snapshot = self.watch.snapshot(broker)?;
+        let topics = || snapshot.topics.iter().filter(|topic| !topic.topic.is_internal());
+        let lags: Vec<u64> = snapshot.groups.iter().map(|group| group.lag()).filter(|lag| *lag > 0).collect();
+        let clients = || snapshot.ports.iter().flat_map(|port| &port.clients);
+        let history = self.watch.history.lock();
+        Ok(Overview {
+            version: env!("CARGO_PKG_VERSION"),
+            at: snapshot.at,
+            unready: snapshot.unready.iter().map(ToString::to_string).collect(),
+            disk: snapshot.disk,
+            topics: topics().count(),
+            partitions: topics().map(|topic| topic.config.partitions).sum(),
+            closed: topics().filter(|topic| topic.partitions.is_empty()).count(),
+            size: topics().flat_map(|topic| &topic.partitions).map(|partition| Size::of(&partition.metrics)).sum(),
+            groups: snapshot.groups.len(),
+            groups_behind: lags.len(),
+            lag: lags.iter().sum(),
+            rates: history.all(),
+            looks: history.looks(),
+            step: STEP.as_secs(),
+            alerts: self.watch.alerts(snapshot.at),
+            ports: snapshot.ports.iter().map(|port| Port { addr: port.addr, metrics: port.metrics }).collect(),
+            clients: clients().take(ROWS_MAX).cloned().collect(),
+            client_count: clients().count(),
+            queues: snapshot.queues.iter().take(ROWS_MAX).cloned().collect(),
+            memory_topics: snapshot.memory_topics.iter().take(ROWS_MAX).cloned().collect(),
+            cluster: self.cluster().map(Cluster::from),
+        })
+    }
+}
+
+impl From<ClusterStatus> for Cluster {
+    fn from(status: ClusterStatus) -> Self {
+        let mut leads: BTreeMap<u64, usize> = BTreeMap::new();
+        for leader in status.shards.iter().filter_map(|shard| shard.leader) {
+            *leads.entry(leader).or_default() += 1;
+        }
+        let member = |MemberStatus { id, name, address, is_leaving }: MemberStatus| Member {
+            id,
+            name,
+            address,
+            is_leaving,
+            leads: leads.get(&id).copied().unwrap_or(0),
+        };
+        let here = status.node.unwrap_or(0);
+        let shard = |ShardStatus { leader, term, voters, learners, last, applied, reached, .. }: ShardStatus| {
+            let others = reached.into_iter().filter(|(node, _)| *node != here);
+            let behind = others.chain([(here, applied)]).map(|(node, has)| (node, last.saturating_sub(has))).collect();
+            Shard { leader, term, voters, learners, behind }
+        };
+        Self {
+            id: status.cluster,
+            node: status.node,
+            is_short_of_space: status.is_short_of_space,
+            failure: status.failure,
+            members: status.members.into_iter().map(member).collect(),
+            shards: status.shards.into_iter().map(shard).collect(),
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! All topics, and one with its partitions.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::iter::Sum;
+use std::time::Duration;
+
+use serde::Serialize;
+
+use crate::broker::Broker;
+use crate::common::error::{Error, Result};
+use crate::common::types::{Offset, PartitionId, TopicName, is_internal};
+use crate::dashboard::Dashboard;
+use crate::dashboard::history::{self, History};
+use crate::dashboard::query::{Question, page, refused};
+use crate::monitoring::{PartitionSnapshot, TopicSnapshot};
+use crate::platform::counter::PartitionMetrics;
+use crate::platform::time::Deadline;
+
+/// How long a page may wait for topics to be opened. The next time it finds more of them open.
+const OPENING_MAX: Duration = Duration::from_millis(500);
+/// Groups that are shown beside a topic.
+const GROUPS_MAX: usize = 50;
+
+/// What lies in partitions.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize)]
+pub(super) struct Size {
+    /// Offsets from beginnings to ends.
+    records: u64,
+    /// On the disk.
+    bytes: u64,
+}
+
+impl Size {
+    pub(super) fn of(metrics: &PartitionMetrics) -> Self {
+        Self { records: metrics.log_end.saturating_sub(metrics.log_start), bytes: metrics.bytes_on_disk }
+    }
+}
+
+impl Sum for Size {
+    fn sum<I: Iterator<Item = Self>>(sizes: I) -> Self {
+        sizes.fold(Self::default(), |sum, size| Self {
+            records: sum.records + size.records,
+            bytes: sum.bytes + size.bytes,
+        })
+    }
+}
+
+#[derive(Serialize)]
+pub(super) struct Topics {
+    /// Topics that fit what was asked for.
+    matching: usize,
+    looks: usize,
+    topics: Vec<Row>,
+}
+
+#[derive(Serialize)]
+struct Row {
+    name: TopicName,
+    partitions: u32,
+    /// `None` while the topic is not open.
+    size: Option<Size>,
+    /// Partitions that take nothing more.
+    fenced: usize,
+    rates: history::Told,
+    settings: BTreeMap<&'static str, String>,
+    /// Why it cannot be opened.
+    error: Option<String>,
+}
+
+impl Row {
+    fn new(topic: &TopicSnapshot, history: &History) -> Self {
+        let sizes = topic.partitions.iter().map(|partition| Size::of(&partition.metrics));
+        Self {
+            name: topic.topic.clone(),
+            partitions: topic.config.partitions,
+            size: (!topic.partitions.is_empty()).then(|| sizes.sum()),
+            fenced: topic.partitions.iter().filter(|partition| partition.is_fenced).count(),
+            rates: history.topic(&topic.topic),
+            settings: topic.config.entries().into_iter().collect(),
+            error: None,
+        }
+    }
+
+    /// Has the topic opened, as whoever uses it would.
+    fn open(&mut self, broker: &Broker) {
+        match broker.topic(self.name.as_str()).open() {
+            Ok(topic) => self.size = Some(topic.metrics().iter().map(Size::of).sum()),
+            Err(error) => self.error = Some(error.to_string()),
+        }
+    }
+}
+
+#[derive(Serialize)]
+pub(super) struct Topic {
+    name: TopicName,
+    /// The broker's own topics are not shown to anybody.
+    is_readable: bool,
+    settings: BTreeMap<&'static str, String>,
+    size: Size,
+    rates: history::Told,
+    looks: usize,
+    /// How many there are in all.
+    partition_count: usize,
+    partitions: Vec<Partition>,
+    /// The groups that are furthest behind, and how many there are in all.
+    groups: Vec<Reader>,
+    group_count: usize,
+}
+
+#[derive(Serialize)]
+struct Partition {
+    partition: PartitionId,
+    start: Offset,
+    end: Offset,
+    /// The end of what is on the disk.
+    durable_end: Offset,
+    bytes: u64,
+    segments: u64,
+    is_fenced: bool,
+    /// The node that leads it, in a cluster.
+    leader: Option<String>,
+}
+
+/// A group that reads a topic.
+#[derive(Serialize)]
+struct Reader {
+    name: String,
+    members: usize,
+    /// In this topic.
+    lag: u64,
+    /// Seconds.
+    oldest_unread_age: Option<f64>,
+}
+
+impl Dashboard {
+    /// A page of the table of topics.
+    pub(super) fn topics(&self, broker: &Broker, question: &Question<'_>) -> Result<Topics> {
+        let (snapshot, fits) = (self.watch.snapshot(broker)?, question.finds());
+        let shows_own = question.text("own").is_some();
+        let history = self.watch.history.lock();
+        let is_shown = |topic: &&TopicSnapshot| {
+            let name = topic.topic.as_str();
+            fits(name) && (shows_own || !is_internal(name))
+        };
+        let mut topics: Vec<(&TopicSnapshot, Size)> = snapshot
+            .topics
+            .iter()
+            .filter(is_shown)
+            .map(|topic| (topic, topic.partitions.iter().map(|partition| Size::of(&partition.metrics)).sum()))
+            .collect();
+        match question.text("sort").unwrap_or("name") {
+            "name" => {}
+            "records" => topics.sort_by_key(|(_, size)| Reverse(size.records)),
+            "bytes" => topics.sort_by_key(|(_, size)| Reverse(size.bytes)),
+            "partitions" => topics.sort_by_key(|(topic, _)| Reverse(topic.config.partitions)),
+            "in" => topics.sort_by_cached_key(|(topic, _)| Reverse(history.busy(&topic.topic).0)),
+            "out" => topics.sort_by_cached_key(|(topic, _)| Reverse(history.busy(&topic.topic).1)),
+            other => return Err(refused("sort", other, "name, partitions, records, bytes, in and out are columns")),
+        }
+        let (matching, looks) = (topics.len(), history.looks());
+        let topics = page(topics, question.rows()?);
+        let mut topics: Vec<Row> = topics.into_iter().map(|(topic, _)| Row::new(topic, &history)).collect();
+        drop(history);
+        let late = Deadline::after(OPENING_MAX);
+        let closed = topics.iter_mut().filter(|topic| topic.size.is_none() && !topic.name.is_internal());
+        closed.take_while(|_| late.left().is_some()).for_each(|topic| topic.open(broker));
+        Ok(Topics { matching, looks, topics })
+    }
+
+    /// One topic, with a page of its partitions.
+    pub(super) fn topic(&self, broker: &Broker, question: &Question<'_>) -> Result<Topic> {
+        let name = question.required("name")?;
+        let opened = if is_internal(name) { None } else { Some(broker.topic(name).open()?) };
+        let snapshot = self.watch.snapshot(broker)?;
+        let unknown = || Error::UnknownTopic { topic: name.into() };
+        let topic = snapshot.topics.iter().find(|topic| topic.topic.as_str() == name).ok_or_else(unknown)?;
+        let mut groups: Vec<Reader> = snapshot
+            .groups
+            .iter()
+            .filter_map(|group| {
+                let mut here = group.partitions.iter().filter(|it| it.partition.topic == topic.topic).peekable();
+                here.peek()?;
+                let (mut lag, mut oldest) = (0, None);
+                for partition in here {
+                    lag += partition.lag.unwrap_or(0);
+                    oldest = oldest.max(partition.oldest_unread_age);
+                }
+                let reads = |member: &&crate::clients::admin::GroupMember| {
+                    member.partitions.iter().any(|partition| partition.topic == topic.topic)
+                };
+                Some(Reader {
+                    name: group.group.clone(),
+                    members: group.members.iter().filter(reads).count(),
+                    lag,
+                    oldest_unread_age: oldest.map(|age| age.as_secs_f64()),
+                })
+            })
+            .collect();
+        groups.sort_by_key(|group| Reverse(group.lag));
+        let (group_count, _) = (groups.len(), groups.truncate(GROUPS_MAX));
+        let cluster = self.cluster();
+        let leader = |partition: PartitionId| {
+            let cluster = cluster.as_ref()?;
+            let leader = cluster.leader_of(opened.as_ref()?, partition)?;
+            Some(cluster.members.iter().find(|member| member.id == leader)?.name.clone())
+        };
+        let partition = |PartitionSnapshot { partition, is_fenced, metrics }: &PartitionSnapshot| Partition {
+            partition: *partition,
+            start: metrics.log_start,
+            end: metrics.log_end,
+            durable_end: metrics.durable_end,
+            bytes: metrics.bytes_on_disk,
+            segments: metrics.segments,
+            is_fenced: *is_fenced,
+            leader: leader(*partition),
+        };
+        let history = self.watch.history.lock();
+        Ok(Topic {
+            name: topic.topic.clone(),
+            is_readable: !topic.topic.is_internal(),
+            settings: topic.config.entries().into_iter().collect(),
+            size: topic.partitions.iter().map(|partition| Size::of(&partition.metrics)).sum(),
+            rates: history.topic(&topic.topic),
+            looks: history.looks(),
+            partition_count: topic.partitions.len(),
+            partitions: page(topic.partitions.iter().collect(), question.rows()?).into_iter().map(partition).collect(),
+            groups,
+            group_count,
+        })
+    }
+}

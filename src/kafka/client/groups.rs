@@ -1,0 +1,191 @@
+//! Groups as a client sees them from outside, and sets them to another place.
+
+use super::Client;
+use super::connection::ClientError;
+use crate::broker::group::state_machine::GroupState;
+use crate::clients::admin::{GroupListing, GroupMember};
+use crate::common::types::{Offset, TopicName, TopicPartition};
+use crate::kafka::protocol::messages::consumer_protocol::ConsumerProtocolAssignment;
+use crate::kafka::protocol::messages::group_admin::{
+    DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse, DescribedGroup,
+    DescribedGroupMember, ListGroupsRequest, ListGroupsResponse,
+};
+use crate::kafka::protocol::messages::group_offsets::{
+    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponse,
+    OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchResponse,
+};
+use crate::kafka::protocol::messages::groups::{FindCoordinatorRequest, FindCoordinatorResponse};
+use crate::kafka::protocol::wire::{Field, Reader, WireError};
+
+impl Client {
+    /// All groups, by name.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn groups(&mut self) -> Result<Vec<GroupListing>, ClientError> {
+        let nodes: Vec<i32> = self.nodes.keys().copied().collect();
+        // Those that are gone coordinate no groups any more.
+        let there: Vec<i32> = nodes.iter().copied().filter(|node| nodes.len() == 1 || self.answers(*node)).collect();
+        let mut listed = Vec::new();
+        for node in there {
+            let answer = self.ask(Some(node), &ListGroupsRequest::default(), 5)?;
+            let response: ListGroupsResponse<'_> = answer.read()?;
+            ClientError::check(response.error_code, None, || "listing groups".into())?;
+            let names: Vec<String> = response.groups.into_iter().map(|group| group.group_id.into_owned()).collect();
+            for (group, state, members) in self.describe_on(node, &names)? {
+                listed.push(GroupListing { group, state, members: members.len() });
+            }
+        }
+        listed.sort_by(|a, b| a.group.cmp(&b.group));
+        Ok(listed)
+    }
+
+    /// Who reads for a group. One that nobody knows is empty.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn members(&mut self, group: &str) -> Result<Vec<GroupMember>, ClientError> {
+        let node = self.coordinator(group)?;
+        let described = self.describe_on(node, &[group.to_owned()])?.pop();
+        Ok(described.map(|(.., members)| members).unwrap_or_default())
+    }
+
+    fn describe_on(
+        &mut self,
+        node: i32,
+        groups: &[String],
+    ) -> Result<Vec<(String, GroupState, Vec<GroupMember>)>, ClientError> {
+        if groups.is_empty() {
+            return Ok(Vec::new());
+        }
+        let groups = groups.iter().map(|group| group.as_str().into()).collect();
+        let answer = self.ask(Some(node), &DescribeGroupsRequest { groups, ..Default::default() }, 5)?;
+        let response: DescribeGroupsResponse<'_> = answer.read()?;
+        let mut described = Vec::new();
+        for DescribedGroup { error_code, group_id, group_state, members, .. } in response.groups {
+            ClientError::check(error_code, None, || format!("group {group_id}"))?;
+            let state = match &*group_state {
+                "Empty" | "Dead" => GroupState::Empty,
+                "Stable" => GroupState::Stable,
+                _ => GroupState::Rebalancing,
+            };
+            let members = members.iter().map(member).collect::<Result<_, _>>();
+            described.push((group_id.into_owned(), state, members.map_err(|e| answer.strange(e.to_string()))?));
+        }
+        Ok(described)
+    }
+
+    /// What a group has committed, by topic and partition.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn committed(&mut self, group: &str) -> Result<Vec<(TopicPartition, Offset)>, ClientError> {
+        let node = self.coordinator(group)?;
+        let groups = vec![OffsetFetchRequestGroup { group_id: group.into(), topics: None, ..Default::default() }];
+        let answer = self.ask(Some(node), &OffsetFetchRequest { groups, ..Default::default() }, 8)?;
+        let response: OffsetFetchResponse<'_> = answer.read()?;
+        let mut committed = Vec::new();
+        for found in response.groups {
+            ClientError::check(found.error_code, None, || format!("group {group}"))?;
+            for topic in found.topics {
+                let name = TopicName::new(&topic.name).map_err(|e| answer.strange(e.to_string()))?;
+                for partition in topic.partitions {
+                    let place =
+                        TopicPartition { topic: name.clone(), partition: partition.partition_index.cast_unsigned() };
+                    ClientError::check(partition.error_code, None, || format!("group {group} at {place}"))?;
+                    committed.extend(Offset::try_from(partition.committed_offset).ok().map(|offset| (place, offset)));
+                }
+            }
+        }
+        committed.sort();
+        Ok(committed)
+    }
+
+    /// Sets a group that nobody reads for to other places.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn set_offsets(&mut self, group: &str, places: &[(TopicPartition, Offset)]) -> Result<(), ClientError> {
+        self.commit_as(group, ("", -1), places)
+    }
+
+    /// Commits for a member, which is its id and epoch, or for nobody.
+    pub(super) fn commit_as(
+        &mut self,
+        group: &str,
+        (member, epoch): (&str, i32),
+        places: &[(TopicPartition, Offset)],
+    ) -> Result<(), ClientError> {
+        let node = self.coordinator(group)?;
+        let partition = |(place, offset): &(TopicPartition, Offset)| OffsetCommitRequestPartition {
+            partition_index: place.partition.cast_signed(),
+            committed_offset: offset.cast_signed(),
+            ..Default::default()
+        };
+        let topic = |places: &[(TopicPartition, Offset)]| OffsetCommitRequestTopic {
+            name: places[0].0.topic.to_string().into(),
+            partitions: places.iter().map(partition).collect(),
+            ..Default::default()
+        };
+        let request = OffsetCommitRequest {
+            group_id: group.into(),
+            generation_id_or_member_epoch: epoch,
+            member_id: member.into(),
+            topics: places.chunk_by(|(one, _), (next, _)| one.topic == next.topic).map(topic).collect(),
+            ..Default::default()
+        };
+        let answer = self.ask(Some(node), &request, 9)?;
+        let response: OffsetCommitResponse<'_> = answer.read()?;
+        for topic in response.topics {
+            for partition in topic.partitions {
+                let place = || format!("group {group} at {}-{}", topic.name, partition.partition_index);
+                ClientError::check(partition.error_code, None, place)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Forgets a group that nobody reads for.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn delete_group(&mut self, group: &str) -> Result<(), ClientError> {
+        let node = self.coordinator(group)?;
+        let request = DeleteGroupsRequest { groups_names: vec![group.into()], ..Default::default() };
+        let answer = self.ask(Some(node), &request, 2)?;
+        let response: DeleteGroupsResponse<'_> = answer.read()?;
+        let gone = |result: &crate::kafka::protocol::messages::group_admin::DeletableGroupResult<'_>| {
+            ClientError::check(result.error_code, None, || format!("group {group}"))
+        };
+        response.results.iter().try_for_each(gone)
+    }
+
+    /// The node that looks after a group.
+    pub(super) fn coordinator(&mut self, group: &str) -> Result<i32, ClientError> {
+        let request = FindCoordinatorRequest { coordinator_keys: vec![group.into()], ..Default::default() };
+        let answer = self.ask(None, &request, 4)?;
+        let response: FindCoordinatorResponse<'_> = answer.read()?;
+        let coordinator = response.coordinators.first();
+        let coordinator = coordinator.ok_or_else(|| answer.strange(format!("nobody looks after group {group}")))?;
+        let reason = coordinator.error_message.as_deref();
+        ClientError::check(coordinator.error_code, reason, || format!("group {group}"))?;
+        Ok(coordinator.node_id)
+    }
+}
+
+fn member(described: &DescribedGroupMember<'_>) -> Result<GroupMember, WireError> {
+    let mut partitions = Vec::new();
+    if !described.member_assignment.is_empty() {
+        let mut reader = Reader::new(&described.member_assignment);
+        let version = reader.i16()?;
+        for topic in ConsumerProtocolAssignment::read_field(&mut reader, version)?.assigned_partitions {
+            // A name that is none here has no partitions here.
+            let Ok(name) = TopicName::new(&topic.topic) else { continue };
+            let place = |partition: &i32| TopicPartition { topic: name.clone(), partition: partition.cast_unsigned() };
+            partitions.extend(topic.partitions.iter().map(place));
+        }
+    }
+    partitions.sort();
+    let instance = described.group_instance_id.as_deref().map(Into::into);
+    Ok(GroupMember { id: described.member_id.to_string(), instance, partitions, idle: None })
+}

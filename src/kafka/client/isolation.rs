@@ -1,0 +1,85 @@
+//! The client's part of `read_committed`: the broker sends aborted batches too, and says which they are.
+
+use std::collections::BTreeSet;
+
+use super::Client;
+use super::connection::ClientError;
+use crate::batch::BatchView;
+use crate::batch::txn_marker::{Outcome, outcome_of};
+use crate::common::types::{Offset, TopicPartition};
+use crate::kafka::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic, PartitionData};
+use crate::log::isolation::IsolationLevel;
+use crate::log::isolation::index::LAG_SCAN_BYTES;
+
+impl Client {
+    /// Sets the isolation level of later fetches and offset lookups.
+    pub fn set_isolation_level(&mut self, level: IsolationLevel) {
+        self.isolation_level = level;
+    }
+
+    /// Counts the transaction markers and aborted records in the first 16 MiB of a partition from `offset` on.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn count_unreadable(&mut self, place: &TopicPartition, offset: Offset) -> Result<u64, ClientError> {
+        let leader = self.known(&place.topic)?.leaders.get(place.partition as usize).copied().unwrap_or(-1);
+        let max_bytes = LAG_SCAN_BYTES as i32;
+        let partitions = vec![FetchPartition {
+            partition: place.partition.cast_signed(),
+            fetch_offset: offset.cast_signed(),
+            partition_max_bytes: max_bytes,
+            ..Default::default()
+        }];
+        let topics = vec![FetchTopic { topic: place.topic.to_string().into(), partitions, ..Default::default() }];
+        let isolation_level = wire_value(IsolationLevel::ReadCommitted);
+        let request = FetchRequest { max_bytes, isolation_level, topics, ..Default::default() };
+        let answer = self.ask(Some(leader), &request, 12)?;
+        let response: FetchResponse<'_> = answer.read()?;
+        let mut count = 0;
+        for data in response.responses.iter().flat_map(|topic| &topic.partitions) {
+            ClientError::check(data.error_code, None, || place.to_string())?;
+            let (mut aborted, bytes) = (AbortedBatches::of(data), data.records.to_vec());
+            let mut rest = &bytes[..];
+            while let Ok(batch) = BatchView::parse(rest) {
+                rest = &rest[batch.bytes().len()..];
+                let header = batch.header();
+                if aborted.contains(&batch) || header.is_control() {
+                    count += header.end_offset().saturating_sub(header.base_offset.max(offset));
+                }
+            }
+        }
+        Ok(count)
+    }
+}
+
+/// Returns the level as Fetch and ListOffsets have it.
+pub(super) fn wire_value(level: IsolationLevel) -> i8 {
+    i8::from(level == IsolationLevel::ReadCommitted)
+}
+
+/// The aborted transactions in one partition of a Fetch response.
+pub(super) struct AbortedBatches {
+    /// The first offset and producer id of those that have not begun yet.
+    ahead: BTreeSet<(i64, i64)>,
+    /// The producers that are between such a first offset and their abort marker.
+    producers: BTreeSet<i64>,
+}
+
+impl AbortedBatches {
+    pub(super) fn of(data: &PartitionData<'_>) -> Self {
+        let aborted = data.aborted_transactions.iter().flatten();
+        Self { ahead: aborted.map(|it| (it.first_offset, it.producer_id)).collect(), producers: BTreeSet::new() }
+    }
+
+    /// Returns whether a batch is aborted. Call it for every batch of the response, in order.
+    pub(super) fn contains(&mut self, batch: &BatchView<'_>) -> bool {
+        let header = batch.header();
+        while self.ahead.first().is_some_and(|(first, _)| *first <= header.last_offset().cast_signed()) {
+            self.producers.extend(self.ahead.pop_first().map(|(_, id)| id));
+        }
+        if outcome_of(batch) == Some(Outcome::Aborted) {
+            self.producers.remove(&header.producer_id);
+        }
+        header.is_transactional() && self.producers.contains(&header.producer_id)
+    }
+}

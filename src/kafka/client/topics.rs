@@ -1,0 +1,259 @@
+//! Topics as a client has them made, altered and deleted, and where their partitions are.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use super::Client;
+use super::connection::ClientError;
+use super::isolation::wire_value;
+use crate::common::config::Start;
+use crate::common::types::{Offset, PartitionId, TopicId, TopicName};
+use crate::kafka::protocol::error_code;
+use crate::kafka::protocol::messages::configs::{
+    DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResponse, IncrementalAlterConfigsRequest,
+    IncrementalAlterConfigsResource, IncrementalAlterConfigsResponse, IncrementalAlterableConfig,
+};
+use crate::kafka::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
+use crate::kafka::protocol::messages::offsets::{
+    ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
+};
+use crate::kafka::protocol::messages::topics::{
+    CreatableTopic, CreatableTopicConfig, CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopic,
+    CreateTopicsRequest, CreateTopicsResponse, DeleteTopicsRequest, DeleteTopicsResponse,
+};
+
+/// Kafka's number for topics among the things that have settings.
+const TOPIC: i8 = 2;
+/// How long a broker may take to make or delete something, in ms.
+const PATIENCE_MS: i32 = 30_000;
+
+/// What is known of a topic.
+#[derive(Clone, Debug)]
+pub(super) struct Known {
+    pub(super) id: TopicId,
+    /// Who leads each partition.
+    pub(super) leaders: Vec<i32>,
+    /// For each replica of a partition its node, and whether it is in sync.
+    pub(super) replicas: Vec<(i32, bool)>,
+    /// What one batch may have, once somebody has sent.
+    pub(super) batch_bytes: Option<usize>,
+}
+
+impl Client {
+    /// The topics that people have made.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn topics(&mut self) -> Result<Vec<TopicName>, ClientError> {
+        self.topics.clear();
+        self.look_up(None)?;
+        Ok(self.topics.keys().cloned().collect())
+    }
+
+    /// How many partitions a topic has.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn partitions(&mut self, topic: &TopicName) -> Result<PartitionId, ClientError> {
+        self.topics.remove(topic);
+        Ok(self.known(topic)?.leaders.len() as PartitionId)
+    }
+
+    /// Makes a topic; as many partitions as the broker likes where none are named.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn create_topic(
+        &mut self,
+        topic: &str,
+        partitions: Option<PartitionId>,
+        settings: &[(String, String)],
+    ) -> Result<(), ClientError> {
+        let config = |(name, value): &(String, String)| CreatableTopicConfig {
+            name: name.clone().into(),
+            value: Some(value.clone().into()),
+            ..Default::default()
+        };
+        let wanted = CreatableTopic {
+            name: topic.into(),
+            num_partitions: partitions.map_or(-1, wire_count),
+            replication_factor: -1,
+            configs: settings.iter().map(config).collect(),
+            ..Default::default()
+        };
+        let request = CreateTopicsRequest { topics: vec![wanted], timeout_ms: PATIENCE_MS, ..Default::default() };
+        let answer = self.ask(None, &request, 7)?;
+        let response: CreateTopicsResponse<'_> = answer.read()?;
+        response.topics.iter().try_for_each(|made| {
+            ClientError::check(made.error_code, made.error_message.as_deref(), || format!("topic {topic} was not made"))
+        })
+    }
+
+    /// Deletes a topic and its records.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn delete_topic(&mut self, topic: &str) -> Result<(), ClientError> {
+        let request =
+            DeleteTopicsRequest { topic_names: vec![topic.into()], timeout_ms: PATIENCE_MS, ..Default::default() };
+        let answer = self.ask(None, &request, 5)?;
+        let response: DeleteTopicsResponse<'_> = answer.read()?;
+        response.responses.iter().try_for_each(|gone| {
+            ClientError::check(gone.error_code, gone.error_message.as_deref(), || format!("topic {topic}"))
+        })
+    }
+
+    /// Gives a topic more partitions: so many in all.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn add_partitions(&mut self, topic: &str, partitions: PartitionId) -> Result<(), ClientError> {
+        let count = wire_count(partitions);
+        let topics = vec![CreatePartitionsTopic { name: topic.into(), count, assignments: None, ..Default::default() }];
+        let request = CreatePartitionsRequest { topics, timeout_ms: PATIENCE_MS, ..Default::default() };
+        let answer = self.ask(None, &request, 3)?;
+        let response: CreatePartitionsResponse<'_> = answer.read()?;
+        response.results.iter().try_for_each(|grown| {
+            ClientError::check(grown.error_code, grown.error_message.as_deref(), || format!("topic {topic}"))
+        })
+    }
+
+    /// A topic's settings, by Kafka's names and in its words.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn settings(&mut self, topic: &str) -> Result<Vec<(String, String)>, ClientError> {
+        let resource = DescribeConfigsResource {
+            resource_type: TOPIC,
+            resource_name: topic.into(),
+            configuration_keys: None,
+            ..Default::default()
+        };
+        let request = DescribeConfigsRequest { resources: vec![resource], ..Default::default() };
+        let answer = self.ask(None, &request, 4)?;
+        let response: DescribeConfigsResponse<'_> = answer.read()?;
+        let mut settings = Vec::new();
+        for described in response.results {
+            let reason = described.error_message.as_deref();
+            ClientError::check(described.error_code, reason, || format!("topic {topic}"))?;
+            let entry = |config: crate::kafka::protocol::messages::configs::DescribeConfigsResourceResult<'_>| {
+                (config.name.into_owned(), config.value.map_or_else(String::new, Cow::into_owned))
+            };
+            settings.extend(described.configs.into_iter().map(entry));
+        }
+        Ok(settings)
+    }
+
+    /// Changes some of a topic's settings.
+    ///
+    /// # Errors
+    /// [`ClientError`]: nothing was changed.
+    pub fn alter_settings(&mut self, topic: &str, settings: &[(String, String)]) -> Result<(), ClientError> {
+        // `config_operation` 0 sets.
+        let config = |(name, value): &(String, String)| IncrementalAlterableConfig {
+            name: name.clone().into(),
+            value: Some(value.clone().into()),
+            ..Default::default()
+        };
+        let resource = IncrementalAlterConfigsResource {
+            resource_type: TOPIC,
+            resource_name: topic.into(),
+            configs: settings.iter().map(config).collect(),
+            ..Default::default()
+        };
+        let request = IncrementalAlterConfigsRequest { resources: vec![resource], ..Default::default() };
+        let answer = self.ask(None, &request, 1)?;
+        let response: IncrementalAlterConfigsResponse<'_> = answer.read()?;
+        response.responses.iter().try_for_each(|altered| {
+            ClientError::check(altered.error_code, altered.error_message.as_deref(), || format!("topic {topic}"))
+        })
+    }
+
+    /// Where each partition of a topic is at `place`: behind its last record where it has none of that time or later. An
+    /// offset is taken for what it is, whether or not a partition has it.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn offsets(&mut self, topic: &TopicName, place: Start) -> Result<Vec<Offset>, ClientError> {
+        let time = match place {
+            Start::Latest => -1,
+            Start::Earliest => -2,
+            Start::Timestamp(time) => time.0.max(0),
+            Start::Offset(offset) => return Ok(vec![offset; self.known(topic)?.leaders.len()]),
+        };
+        let leaders = self.known(topic)?.leaders.clone();
+        let mut by_leader: BTreeMap<i32, Vec<ListOffsetsPartition<'_>>> = BTreeMap::new();
+        for (partition_index, leader) in (0..).zip(&leaders) {
+            let partition = ListOffsetsPartition { partition_index, timestamp: time, ..Default::default() };
+            by_leader.entry(*leader).or_default().push(partition);
+        }
+        let mut found = vec![None; leaders.len()];
+        for (leader, partitions) in by_leader {
+            let topics = vec![ListOffsetsTopic { name: topic.as_str().into(), partitions, ..Default::default() }];
+            let isolation_level = wire_value(self.isolation_level);
+            let request = ListOffsetsRequest { replica_id: -1, isolation_level, topics, ..Default::default() };
+            let answer = self.ask(Some(leader), &request, 8)?;
+            let response: ListOffsetsResponse<'_> = answer.read()?;
+            for partition in response.topics.iter().flat_map(|topic| &topic.partitions) {
+                let index = partition.partition_index;
+                ClientError::check(partition.error_code, None, || format!("{topic}-{index}"))?;
+                let slot = usize::try_from(index).ok().and_then(|index| found.get_mut(index));
+                let slot = slot.ok_or_else(|| answer.strange(format!("it tells of {topic}-{index}")))?;
+                *slot = Offset::try_from(partition.offset).ok();
+            }
+        }
+        if found.contains(&None) && place != Start::Latest {
+            let ends = self.offsets(topic, Start::Latest)?;
+            return Ok(found.into_iter().zip(ends).map(|(found, end)| found.unwrap_or(end)).collect());
+        }
+        Ok(found.into_iter().map(Option::unwrap_or_default).collect())
+    }
+
+    /// What is known of a topic, asked for where that is nothing yet.
+    pub(super) fn known(&mut self, topic: &TopicName) -> Result<&mut Known, ClientError> {
+        if !self.topics.contains_key(topic) {
+            self.look_up(Some(&[topic]))?;
+        }
+        let what = || format!("topic {topic}");
+        self.topics.get_mut(topic).ok_or_else(|| {
+            let missing = ClientError::check(error_code::UNKNOWN_TOPIC_OR_PARTITION, None, what);
+            missing.expect_err("the code is one of an error")
+        })
+    }
+
+    /// Asks which nodes there are, and about topics: all of them where none are named.
+    pub(super) fn look_up(&mut self, topics: Option<&[&TopicName]>) -> Result<(), ClientError> {
+        let topic =
+            |name: &&TopicName| MetadataRequestTopic { name: Some(name.to_string().into()), ..Default::default() };
+        let topics = topics.map(|topics| topics.iter().map(topic).collect());
+        let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
+        let answer = self.ask(None, &request, 12)?;
+        let response: MetadataResponse<'_> = answer.read()?;
+        self.nodes = response.brokers.iter().map(|broker| (broker.node_id, at(&broker.host, broker.port))).collect();
+        for topic in response.topics.iter().filter(|topic| !topic.is_internal) {
+            let name = topic.name.as_deref().unwrap_or_default();
+            ClientError::check(topic.error_code, None, || format!("topic {name}"))?;
+            let name = TopicName::new(name).map_err(|e| answer.strange(e.to_string()))?;
+            let (mut leaders, mut replicas) = (vec![-1; topic.partitions.len()], Vec::new());
+            for partition in &topic.partitions {
+                let slot = usize::try_from(partition.partition_index).ok().and_then(|index| leaders.get_mut(index));
+                *slot.ok_or_else(|| answer.strange(format!("{name} has holes in its partitions")))? =
+                    partition.leader_id;
+                replicas.extend(partition.replica_nodes.iter().map(|node| (*node, partition.isr_nodes.contains(node))));
+            }
+            let id = TopicId(u128::from_be_bytes(topic.topic_id));
+            self.topics.insert(name, Known { id, leaders, replicas, batch_bytes: None });
+        }
+        Ok(())
+    }
+}
+
+/// A host and a port as one address.
+pub(super) fn at(host: &str, port: i32) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+/// More than any broker allows is left for it to refuse.
+fn wire_count(partitions: PartitionId) -> i32 {
+    i32::try_from(partitions).unwrap_or(i32::MAX)
+}

@@ -1,0 +1,330 @@
+//! Clients of KIP-848's protocol, in which the server shares out and each member goes its own way to its share.
+//!
+//! That is how consumers of this process are run, too: so each client is a [`Membership`], and what it says with its
+//! heartbeats is what a consumer says by polling. A member's epoch is the generation that it has made its own, and one
+//! more, since 0 is how a client asks to join.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::broker::group::Groups;
+use crate::broker::group::active::Membership;
+use crate::broker::group::member::{JoinSpec, MemberId};
+use crate::broker::group::membership_record::ConsumerMember;
+use crate::broker::group::remote::member_messages::Arrival;
+use crate::broker::group::state_machine::Heartbeat;
+use crate::broker::group::topic_metadata::TopicIdPartition;
+use crate::broker::topic::registry::Registry;
+use crate::common::config::Assignor;
+use crate::common::error::{Error, Result};
+
+use super::classic::{Client, ENTRY_BYTES, MEMBERS_MAX};
+
+/// Members of one group, by what they are called.
+#[derive(Debug, Default)]
+pub(crate) struct Modern {
+    members: BTreeMap<String, Member>,
+    /// Whether the state to be stored may have changed since [`take_changed`](Self::take_changed).
+    is_changed: bool,
+}
+
+/// A client, and what it was told.
+#[derive(Debug)]
+pub(crate) struct Member {
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) instance: Option<String>,
+    pub(crate) client: Client,
+    pub(crate) topics: BTreeSet<String>,
+    /// The registry's version when they were last looked up.
+    topics_version: Option<u64>,
+    pub(crate) epoch: i32,
+    /// The one before: the client may have missed the answer that said otherwise.
+    last_epoch: i32,
+    /// What is its own and stays so.
+    share: BTreeSet<TopicIdPartition>,
+    /// What it was told of that, and may be working on.
+    told: BTreeSet<TopicIdPartition>,
+    /// What it has yet to give up.
+    leaving: BTreeSet<TopicIdPartition>,
+    /// Whether it may have missed its last assignment, which the next response then repeats.
+    needs_assignment: bool,
+}
+
+/// What a heartbeat says. What has not changed may be left out.
+#[derive(Clone, Debug)]
+pub(crate) struct Beat {
+    pub(crate) member: String,
+    /// 0 to join.
+    pub(crate) epoch: i32,
+    pub(crate) instance: Option<String>,
+    pub(crate) client: Client,
+    pub(crate) rebalance_timeout: Option<Duration>,
+    pub(crate) topics: Option<BTreeSet<String>>,
+    pub(crate) assignor: Option<Assignor>,
+    pub(crate) owned: Option<BTreeSet<TopicIdPartition>>,
+}
+
+/// What a member hears.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Heard {
+    pub(crate) epoch: i32,
+    /// Its whole share, where it may not know.
+    pub(crate) share: Option<BTreeSet<TopicIdPartition>>,
+}
+
+/// Why a member is refused.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Fence {
+    /// Join anew.
+    UnknownMember,
+    /// Join anew: another speaks under this name, or this one has missed too much.
+    Epoch,
+    /// Another has this static name, and has not left.
+    InstanceInUse,
+    /// To join, it must say what it wants.
+    Incomplete,
+    /// There are [`MEMBERS_MAX`] others.
+    Full,
+}
+
+/// Kafka's `group.consumer.session.timeout.ms`.
+pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
+
+impl Modern {
+    /// Restores the stored members whose leases have not run out, and takes their `owners` out of the map.
+    pub(crate) fn restore(
+        stored: BTreeMap<String, ConsumerMember>,
+        owners: &mut BTreeMap<MemberId, Arc<Membership>>,
+    ) -> Self {
+        let restore = |(id, stored): (String, ConsumerMember)| {
+            let membership = owners.remove(&stored.owner)?;
+            let heard = membership.resume().ok()?;
+            let mut member = Member {
+                membership,
+                instance: stored.instance,
+                client: Client { id: stored.client_id, host: stored.client_host },
+                topics: stored.topics,
+                topics_version: None,
+                epoch: stored.epoch,
+                last_epoch: stored.previous_epoch,
+                share: BTreeSet::new(),
+                told: stored.in_use,
+                leaving: BTreeSet::new(),
+                needs_assignment: true,
+            };
+            member.apply(heard);
+            Some((id, member))
+        };
+        Self { members: stored.into_iter().filter_map(restore).collect(), is_changed: true }
+    }
+
+    /// Returns the state to be stored.
+    pub(crate) fn snapshot(&self) -> BTreeMap<String, ConsumerMember> {
+        let snapshot = |member: &Member| ConsumerMember {
+            owner: member.membership.id(),
+            instance: member.instance.clone(),
+            client_id: member.client.id.clone(),
+            client_host: member.client.host.clone(),
+            topics: member.topics.clone(),
+            epoch: member.epoch,
+            previous_epoch: member.last_epoch,
+            in_use: &member.told | &member.leaving,
+        };
+        self.members.iter().map(|(id, member)| (id.clone(), snapshot(member))).collect()
+    }
+
+    /// Returns whether the state to be stored may have changed since the last call.
+    pub(crate) fn take_changed(&mut self) -> bool {
+        std::mem::take(&mut self.is_changed)
+    }
+
+    /// Notes that a member got an error in place of its last response.
+    pub(crate) fn repeat_assignment(&mut self, id: &str) {
+        self.members.get_mut(id).into_iter().for_each(|member| member.needs_assignment = true);
+    }
+
+    /// Whether there are none.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.members.is_empty()
+    }
+
+    /// Roughly the memory that they take.
+    pub(crate) fn bytes(&self) -> usize {
+        let topics = |member: &Member| member.topics.iter().map(|topic| topic.len() + ENTRY_BYTES).sum::<usize>();
+        let names =
+            |member: &Member| member.client.id.len() + member.instance.as_ref().map_or(0, |name| 2 * name.len());
+        self.members.iter().map(|(id, member)| id.len() + names(member) + topics(member) + ENTRY_BYTES).sum()
+    }
+
+    /// All of them, by what they are called.
+    pub(crate) fn members(&self) -> impl ExactSizeIterator<Item = (&str, &Member)> {
+        self.members.iter().map(|(id, member)| (&**id, member))
+    }
+
+    /// A member joins or lives; says what it has, and hears what it should have.
+    ///
+    /// # Errors
+    /// Why clients cannot read for the group at all; inside, why this one cannot now.
+    pub(crate) fn beat(
+        &mut self,
+        groups: &Arc<Groups>,
+        registry: &Registry,
+        group: &str,
+        beat: Beat,
+    ) -> Result<Result<Heard, Fence>> {
+        if !self.members.contains_key(&beat.member) {
+            if beat.epoch != 0 {
+                return Ok(Err(Fence::UnknownMember));
+            }
+            let (Some(topics), Some(rebalance_timeout)) = (beat.topics.clone(), beat.rebalance_timeout) else {
+                return Ok(Err(Fence::Incomplete));
+            };
+            if beat.instance.is_some() && self.members.values().any(|member| member.instance == beat.instance) {
+                return Ok(Err(Fence::InstanceInUse));
+            }
+            if self.members.len() >= MEMBERS_MAX {
+                return Ok(Err(Fence::Full));
+            }
+            let spec = JoinSpec {
+                instance: beat.instance.clone(),
+                // They are looked up below.
+                topics: BTreeSet::new(),
+                poll_timeout: SESSION_TIMEOUT,
+                session_timeout: SESSION_TIMEOUT,
+                rebalance_timeout,
+                assignor: beat.assignor.unwrap_or_default(),
+                is_guest: true,
+            };
+            let member = Member {
+                membership: groups.admit(group, spec, Arrival::First)?,
+                instance: beat.instance.clone(),
+                client: beat.client.clone(),
+                topics,
+                topics_version: None,
+                epoch: 0,
+                last_epoch: 0,
+                share: BTreeSet::new(),
+                told: BTreeSet::new(),
+                leaving: BTreeSet::new(),
+                needs_assignment: false,
+            };
+            self.members.insert(beat.member.clone(), member);
+        }
+        let member = self.members.get_mut(&beat.member).expect("it was there, or has just joined");
+        if ![0, member.epoch, member.last_epoch].contains(&beat.epoch) {
+            return Ok(Err(Fence::Epoch));
+        }
+        let (id, epoch, is_update) = (beat.member.clone(), beat.epoch, beat.is_update());
+        let heard = member.hear(registry, beat);
+        self.is_changed |= is_update || !heard.as_ref().is_ok_and(|heard| heard.is_unchanged(epoch));
+        match heard {
+            Ok(heard) => Ok(Ok(heard)),
+            Err(Error::Evicted { .. }) => {
+                self.members.remove(&id);
+                Ok(Err(Fence::UnknownMember))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// A member leaves: for good, or so that it finds its share again under its static name.
+    ///
+    /// # Errors
+    /// [`Fence::UnknownMember`].
+    pub(crate) fn leave(&mut self, id: &str, is_for_good: bool) -> Result<(), Fence> {
+        let member = self.members.remove(id).ok_or(Fence::UnknownMember)?;
+        self.is_changed = true;
+        if is_for_good {
+            member.membership.dismiss();
+        }
+        Ok(())
+    }
+
+    /// The member of that name, if that is its epoch.
+    ///
+    /// # Errors
+    /// [`Fence`].
+    pub(crate) fn check(&self, id: &str, epoch: i32) -> Result<&Member, Fence> {
+        let member = self.members.get(id).ok_or(Fence::UnknownMember)?;
+        if member.epoch == epoch { Ok(member) } else { Err(Fence::Epoch) }
+    }
+
+    /// Takes out who is late, though nobody polls.
+    pub(crate) fn tick(&mut self) {
+        if let Some(member) = self.members.values().next() {
+            member.membership.tick();
+        }
+        let before = self.members.len();
+        self.members.retain(|_, member| member.membership.is_here());
+        self.is_changed |= self.members.len() != before;
+    }
+}
+
+impl Beat {
+    /// Returns whether the request carries more than a sign of life.
+    pub(crate) fn is_update(&self) -> bool {
+        self.epoch == 0 || self.topics.is_some() || self.owned.is_some()
+    }
+}
+
+impl Heard {
+    /// Returns whether the response tells a member with this epoch nothing new.
+    pub(crate) fn is_unchanged(&self, epoch: i32) -> bool {
+        self.epoch == epoch && self.share.is_none()
+    }
+}
+
+impl Member {
+    /// Takes what the client says, and tells it what there is.
+    fn hear(&mut self, registry: &Registry, beat: Beat) -> Result<Heard> {
+        let joins = beat.epoch == 0;
+        // Who says everything does not know whether it was heard, nor what it has missed.
+        let may_not_know = joins || beat.epoch != self.epoch || (beat.topics.is_some() && beat.owned.is_some());
+        let may_not_know = std::mem::take(&mut self.needs_assignment) || may_not_know;
+        // Who joins has nothing in hand.
+        if let Some(owned) = if joins { Some(BTreeSet::new()) } else { beat.owned } {
+            let (stays, given_up) = self.leaving.iter().partition(|place| owned.contains(place));
+            self.leaving = stays;
+            self.membership.release(&Vec::from_iter::<BTreeSet<TopicIdPartition>>(given_up));
+        }
+        if joins {
+            self.told.clear();
+        }
+        let topics_version = Some(registry.version());
+        if beat.topics.is_some() || self.topics_version != topics_version {
+            self.topics = beat.topics.unwrap_or_else(|| std::mem::take(&mut self.topics));
+            let listed = registry.names_with_ids().into_iter();
+            let wanted = listed.filter(|(name, _)| self.topics.contains(name.as_str())).map(|(_, id)| id);
+            self.membership.subscribe(wanted.collect())?;
+            self.topics_version = topics_version;
+        }
+        let epoch = self.listen()?;
+        if epoch != self.epoch {
+            // The client's own epoch stays valid, however many responses it misses.
+            (self.last_epoch, self.epoch) = (if joins { self.epoch } else { beat.epoch }, epoch);
+        }
+        let share = (may_not_know || self.told != self.share).then(|| self.share.clone());
+        self.told.clone_from(&self.share);
+        Ok(Heard { epoch, share })
+    }
+
+    /// Hears what the group has for it. Its epoch.
+    fn listen(&mut self) -> Result<i32> {
+        loop {
+            let heard = self.membership.sync()?;
+            if heard.assigned.is_empty() && heard.revoke.is_empty() {
+                return Ok(i32::try_from(heard.generation).unwrap_or(i32::MAX).saturating_add(1));
+            }
+            self.apply(heard);
+        }
+    }
+
+    fn apply(&mut self, Heartbeat { assigned, revoke, .. }: Heartbeat) {
+        self.share.extend(assigned);
+        revoke.iter().for_each(|place| _ = self.share.remove(place));
+        let (in_hand, unheard_of): (Vec<_>, Vec<_>) = revoke.into_iter().partition(|place| self.told.contains(place));
+        self.leaving.extend(in_hand);
+        self.membership.release(&unheard_of);
+    }
+}

@@ -1,0 +1,538 @@
+//! The groups that Kafka's clients read for: each has its place in the protocol, and behind it the broker's own group.
+//!
+//! Members of a group that is shared out by names which the server knows are [guests](super::classic_adapter) of the group that
+//! consumers of this process read for as well. All others (Kafka Connect, Streams, assignors of people's own) share out
+//! by themselves, as bytes that are nothing to the server; nobody else reads for such a group meanwhile.
+//!
+//! No client is told of a generation, an epoch or an assignment before that is durable in the
+//! [store](crate::broker::group::store). The groups of each term as coordinator start from what is stored there.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use crate::broker::Broker;
+use crate::broker::group::Groups;
+use crate::broker::group::exclusive::Reserved;
+use crate::broker::group::membership_record::Clients;
+use crate::broker::group::offsets::Note;
+use crate::broker::group::restored::RestoredClients;
+use crate::broker::group::store::{MEMBERS_TOPIC, MembershipStore, not_coordinator};
+use crate::broker::state_store::changelog::Journal;
+use crate::broker::topic::registry::Registry;
+use crate::common::error::{Error, Result};
+use crate::common::types::Offset;
+use crate::log::alert::Alert;
+use crate::platform::sync::plain::{Mutex, MutexGuard};
+use crate::platform::sync::{AtomicBool, Ordering};
+use crate::platform::time::{Clock, Deadline, Watcher};
+use crate::platform::worker::Worker;
+use crate::ring::Notify;
+
+use super::classic::{Caller, Classic, ENTRY_BYTES, Joined, Joining, Leader, Phase, Refusal, Ticket};
+use super::classic_adapter::{Guests, assignor};
+use super::consumer_protocol::{Beat, Fence, Heard, Modern};
+use crate::kafka::context::{Served, Session};
+use crate::kafka::protocol::error_code;
+
+/// All groups of a broker that clients read for.
+#[derive(Debug)]
+pub(crate) struct ClientGroups {
+    groups: Arc<Groups>,
+    registry: Arc<Registry>,
+    clock: Clock,
+    hand: Worker<Weak<ClientGroups>>,
+    /// Guards the list. A group's own lock is taken while it is held, never the other way round.
+    table: Mutex<Table>,
+    /// What clients say of themselves takes more than [`BYTES_MAX`], or did when somebody last looked.
+    is_full: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    groups: BTreeMap<String, Arc<ClientGroup>>,
+    /// The store of the term that the groups belong to.
+    store: Option<Arc<MembershipStore>>,
+    is_ticking: bool,
+    is_watching: bool,
+}
+
+/// The groups are looked after this often. Not at the next deadline: no consumer of this process tells that there is
+/// something to do.
+const TICK: Duration = Duration::from_millis(100);
+/// What the members of all groups together may say of themselves, roughly: it is kept as long as they are. Counted
+/// whenever the groups are looked after.
+const BYTES_MAX: usize = if cfg!(test) { 8 << 20 } else { 256 << 20 };
+
+impl ClientGroups {
+    /// Those of the session's broker.
+    pub(crate) fn of(session: &Session) -> Arc<Self> {
+        session.of_broker(|| Self::new(session.broker()))
+    }
+
+    /// Restores the stored members when a port opens, so that their sessions run although no request comes. A node of
+    /// a cluster does so whenever it becomes the coordinator.
+    pub(crate) fn start(served: &Served) {
+        let this = served.of_broker(|| Self::new(served.broker()));
+        if this.is_node() {
+            this.start_timer(&mut this.table.lock());
+        } else {
+            // The first request of a member meets the same error, and reports it.
+            let _ = this.load();
+        }
+    }
+
+    /// Returns the session's groups with their stored members restored.
+    ///
+    /// # Errors
+    /// As [`Groups::offsets`].
+    pub(crate) async fn loaded(session: &Session) -> Result<Arc<Self>> {
+        let this = Self::of(session);
+        if this.groups.store_if_loaded().is_none() {
+            session.blocking(|| this.load()).await?;
+        }
+        Ok(this)
+    }
+
+    /// Loads and adopts the stored members, if there are any. May block.
+    fn load(self: &Arc<Self>) -> Result<()> {
+        if Journal::exists(&self.registry, MEMBERS_TOPIC) {
+            self.groups.offsets()?;
+            drop(self.current_table());
+        }
+        Ok(())
+    }
+
+    /// Locks the table. If a new term has been loaded, its restored groups first replace those of the last one, which
+    /// have refused all requests since that ended.
+    fn current_table(self: &Arc<Self>) -> MutexGuard<'_, Table> {
+        let mut table = self.table.lock();
+        let is_new = |store: &Arc<MembershipStore>| table.store.as_ref().is_none_or(|old| !Arc::ptr_eq(old, store));
+        let Some(store) = self.groups.store_if_loaded().filter(is_new) else { return table };
+        for ended in std::mem::take(&mut table.groups).into_values() {
+            // Wakes the requests that wait in it.
+            ended.with(|_, _| ());
+        }
+        for (name, restored, reserved) in self.groups.adopt_clients(&store) {
+            let group = ClientGroup::new(&name, self, &store);
+            group.state.lock().restore(self.clock.uptime(), restored, reserved);
+            table.groups.insert(name, Arc::new(group));
+        }
+        table.store = Some(store);
+        self.start_timer(&mut table);
+        table
+    }
+
+    fn is_node(&self) -> bool {
+        self.registry.home().replication.get().is_some()
+    }
+
+    fn new(broker: &Broker) -> Self {
+        broker.all_groups().expect_kafka_clients();
+        Self {
+            groups: Arc::clone(broker.all_groups()),
+            registry: Arc::clone(broker.registry()),
+            clock: broker.registry().home().clock.clone(),
+            hand: Worker::new("headwater-clients", |groups: Weak<Self>| {
+                groups.upgrade().iter().for_each(Self::look_after);
+            }),
+            table: Mutex::default(),
+            is_full: AtomicBool::new(false),
+        }
+    }
+
+    /// Whether there is room for more that clients say of themselves: members, subscriptions, shares.
+    ///
+    /// # Errors
+    /// [`Refusal::NoRoom`].
+    pub(crate) fn check_room(&self) -> Result<(), Refusal> {
+        // Relaxed: nothing else is told by it.
+        if self.is_full.load(Ordering::Relaxed) { Err(Refusal::NoRoom) } else { Ok(()) }
+    }
+
+    /// Those of a broker, looked after by nobody but the test.
+    #[cfg(test)]
+    pub(crate) fn for_test(broker: &Broker) -> Arc<Self> {
+        let groups = Self::new(broker);
+        groups.table.lock().is_ticking = true;
+        Arc::new(groups)
+    }
+
+    /// The group of that name, if clients read for it.
+    pub(crate) fn find(self: &Arc<Self>, name: &str) -> Option<Arc<ClientGroup>> {
+        self.current_table().groups.get(name).cloned()
+    }
+
+    /// The same, made if need be. Call [`Groups::prepare_store`] first.
+    ///
+    /// # Errors
+    /// [`Error::NotCoordinator`].
+    pub(crate) fn find_or_make(self: &Arc<Self>, name: &str) -> Result<Arc<ClientGroup>> {
+        let mut table = self.current_table();
+        let store = table.store.clone().ok_or_else(not_coordinator)?;
+        self.start_timer(&mut table);
+        let make = || Arc::new(ClientGroup::new(name, self, &store));
+        Ok(Arc::clone(table.groups.entry(name.into()).or_insert_with(make)))
+    }
+
+    fn start_timer(self: &Arc<Self>, table: &mut Table) {
+        if !table.is_ticking {
+            table.is_ticking = self.set_hand();
+        }
+        if !table.is_watching {
+            let watcher: Weak<Self> = Arc::downgrade(self);
+            self.clock.watch(watcher);
+            table.is_watching = true;
+        }
+    }
+
+    /// All of them, by name.
+    pub(crate) fn all(self: &Arc<Self>) -> BTreeMap<String, Arc<ClientGroup>> {
+        self.current_table().groups.clone()
+    }
+
+    /// Takes out who is late, tells the clients what is new, and forgets groups that all have left.
+    pub(crate) fn tick(&self) {
+        let groups = self.table.lock().groups.clone();
+        let bytes = groups.into_values().map(|group| {
+            group.with(State::tick);
+            let mut state = group.state.lock();
+            // Stores evictions, which no request waits for. A failure is retried at the next tick.
+            let _ = state.save();
+            state.bytes()
+        });
+        let is_full = bytes.sum::<usize>() > BYTES_MAX;
+        // Relaxed: nothing else is told by it.
+        self.is_full.store(is_full, Ordering::Relaxed);
+        // Nobody else has it: whoever gets it does so under this lock.
+        let is_of_use = |group: &Arc<ClientGroup>| Arc::strong_count(group) > 1 || group.state.lock().is_needed();
+        self.table.lock().groups.retain(|_, group| is_of_use(group));
+    }
+
+    fn look_after(self: &Arc<Self>) {
+        if self.is_node() && self.groups.check_coordinates().is_ok() {
+            // A failure is retried at the next tick.
+            let _ = self.load();
+        }
+        self.tick();
+        let mut table = self.table.lock();
+        let has_work = !table.groups.is_empty() || self.is_node();
+        table.is_ticking = has_work && self.registry.home().check_open().is_ok() && self.set_hand();
+    }
+
+    fn set_hand(self: &Arc<Self>) -> bool {
+        self.hand.submit_at(Deadline::after(TICK), Arc::downgrade(self)).is_ok()
+    }
+}
+
+/// Who is late by a clock that was moved by hand is taken out before its next heartbeat: a test can rely on it.
+impl Watcher for ClientGroups {
+    fn moved(&self) {
+        self.tick();
+    }
+}
+
+/// One group that clients read for.
+#[derive(Debug)]
+pub(crate) struct ClientGroup {
+    clock: Clock,
+    store: Arc<MembershipStore>,
+    /// Whenever a client that waits may have its answer.
+    news: Notify,
+    /// Guards the group. The locks of the broker's own group are taken while it is held, and its consumers are woken,
+    /// who know nothing of this one.
+    state: Mutex<State>,
+}
+
+/// A group's place in the protocol, and what is behind it.
+#[derive(Debug)]
+pub(crate) struct State {
+    pub(crate) classic: Classic,
+    pub(crate) modern: Modern,
+    backing: Backing,
+    groups: Arc<Groups>,
+    registry: Arc<Registry>,
+    name: String,
+    store: Arc<MembershipStore>,
+    /// Whether the clients have changed since they were last stored.
+    is_unsaved: bool,
+}
+
+#[derive(Debug)]
+enum Backing {
+    Nobody,
+    /// The server shares out.
+    Guests(Guests),
+    /// The clients do, and have the group for themselves.
+    Alone(#[allow(dead_code, reason = "it is kept for what its drop gives back")] Reserved),
+}
+
+impl ClientGroup {
+    /// Creates a group without members. Its generations continue from the stored one.
+    fn new(name: &str, all: &ClientGroups, store: &Arc<MembershipStore>) -> Self {
+        let stored = store.read(name, |stored| stored.clients.classic.clone()).unwrap_or_default();
+        let state = State {
+            classic: Classic::restore(Duration::ZERO, &stored, &BTreeMap::new()),
+            modern: Modern::default(),
+            backing: Backing::Nobody,
+            groups: Arc::clone(&all.groups),
+            registry: Arc::clone(&all.registry),
+            name: name.into(),
+            store: Arc::clone(store),
+            is_unsaved: false,
+        };
+        Self { clock: all.clock.clone(), store: Arc::clone(store), news: Notify::new(), state: Mutex::new(state) }
+    }
+
+    /// Does something with the group, moves it on, and has those who wait look.
+    pub(crate) fn with<R>(&self, act: impl FnOnce(&mut State, Duration) -> R) -> R {
+        let now = self.clock.uptime();
+        let result = {
+            let mut state = self.state.lock();
+            // What consumers of this process have done meanwhile is part of the answer.
+            state.move_on(now);
+            let result = act(&mut state, now);
+            state.move_on(now);
+            result
+        };
+        self.news.notify_all();
+        result
+    }
+
+    /// As [`with`](Self::with), for a request of a member.
+    ///
+    /// # Errors
+    /// [`Error::NotCoordinator`] if the group's term has ended, even during `act`: the member may well be known to the
+    /// next coordinator.
+    pub(crate) fn request<R>(&self, act: impl FnOnce(&mut State, Duration) -> R) -> Result<R> {
+        self.store.check_open()?;
+        let result = self.with(act);
+        self.store.check_open().map(|()| result)
+    }
+
+    /// Stores the group and waits until that is durable.
+    ///
+    /// # Errors
+    /// As [`MembershipStore::update`] and [`MembershipStore::until_durable`].
+    pub(crate) async fn persist(&self) -> Result<()> {
+        let end = self.state.lock().save()?;
+        if seeded_bug!("membership_told_before_durable") {
+            return Ok(());
+        }
+        self.store.until_durable(end).await
+    }
+
+    /// Joins, and waits for the others.
+    ///
+    /// # Errors
+    /// Why clients cannot read for the group at all; inside, why this one cannot now.
+    pub(crate) async fn join(&self, mut joining: Joining) -> Result<Result<Joined, Refusal>> {
+        let ticket = self.request(|state, now| {
+            state.prepare(&mut joining)?;
+            Ok::<_, Error>(state.classic.join(now, joining))
+        })??;
+        self.answer(ticket, Classic::joined).await
+    }
+
+    /// Asks for a share, and waits for the leader.
+    ///
+    /// # Errors
+    /// As [`persist`](Self::persist); inside, why the member is refused.
+    pub(crate) async fn sync(
+        &self,
+        ask: impl FnOnce(&mut Classic, Duration) -> Result<Ticket, Refusal>,
+    ) -> Result<Result<Vec<u8>, Refusal>> {
+        let ticket = self.request(|state, now| ask(&mut state.classic, now))?;
+        self.answer(ticket, Classic::synced).await
+    }
+
+    /// Notes what a member commits, in the page cache. What is to be synced, and a code for each: those that were not
+    /// noted are read by a consumer of this process.
+    ///
+    /// # Errors
+    /// As an append; inside, why the member may not commit.
+    pub(crate) fn commit(&self, caller: Caller<'_>, notes: &[Note<'_>]) -> Result<Result<(Offset, Vec<i16>), i16>> {
+        let codes = |(end, noted): (Offset, Vec<bool>), refusal: i16| {
+            Ok((end, noted.into_iter().map(|is_noted| if is_noted { 0 } else { refusal }).collect()))
+        };
+        // Under the lock: nobody else is given its partitions meanwhile.
+        self.request(|state, now| match state.modern.check(caller.member, caller.generation) {
+            Ok(member) => member.membership.note(notes).map(|noted| codes(noted, error_code::STALE_MEMBER_EPOCH)),
+            Err(Fence::UnknownMember) => match state.classic.may_commit(now, caller) {
+                Ok(()) => {
+                    let noted = state.note(caller.member, notes)?;
+                    Ok(codes(noted, error_code::REBALANCE_IN_PROGRESS))
+                }
+                Err(refusal) => Ok(Err(refusal.code())),
+            },
+            Err(_) => Ok(Err(error_code::STALE_MEMBER_EPOCH)),
+        })?
+    }
+
+    /// What a client of KIP-848's protocol says and hears.
+    ///
+    /// # Errors
+    /// As [`Modern::beat`].
+    pub(crate) fn beat(&self, beat: Beat) -> Result<Result<Heard, Fence>> {
+        self.request(|State { modern, groups, registry, name, .. }, _| modern.beat(groups, registry, name, beat))?
+    }
+
+    /// As [`beat`](Self::beat), and waits until every change is durable. A plain heartbeat does not touch the store.
+    ///
+    /// # Errors
+    /// As [`beat`](Self::beat) and [`persist`](Self::persist).
+    pub(crate) async fn beat_durably(&self, beat: Beat) -> Result<Result<Heard, Fence>> {
+        let (member, epoch, is_update) = (beat.member.clone(), beat.epoch, beat.is_update());
+        let heard = self.beat(beat)?;
+        if heard.as_ref().is_ok_and(|heard| is_update || !heard.is_unchanged(epoch)) {
+            self.persist().await.inspect_err(|_| self.state.lock().modern.repeat_assignment(&member))?;
+        }
+        Ok(heard)
+    }
+
+    /// Waits for the response to a ticket, and then until the state that it reports is durable.
+    async fn answer<R>(
+        &self,
+        ticket: Result<Ticket, Refusal>,
+        ask: impl Fn(&Classic, &Ticket) -> Option<Result<R, Refusal>>,
+    ) -> Result<Result<R, Refusal>> {
+        let response = match ticket {
+            Ok(ticket) => self.news.until(|| ask(&self.state.lock().classic, &ticket)).await,
+            Err(refusal) => Err(refusal),
+        };
+        self.store.check_open()?;
+        if response.is_ok() {
+            self.persist().await?;
+        }
+        Ok(response)
+    }
+}
+
+impl State {
+    /// Takes over the group's restored clients.
+    fn restore(&mut self, now: Duration, restored: RestoredClients, reserved: Option<Reserved>) {
+        let stored = self.store.read(&self.name, |stored| stored.clients.clone()).unwrap_or_default();
+        let mut owners = restored.members;
+        self.classic = Classic::restore(now, &stored.classic, &stored.classic_members);
+        self.modern = Modern::restore(stored.consumer_members, &mut owners);
+        self.backing = reserved.map_or(Backing::Nobody, Backing::Alone);
+        if !restored.is_client_led && !self.classic.is_deserted() {
+            let mut guests = Guests::new(Arc::clone(&self.groups), Arc::clone(&self.registry), &self.name);
+            for evicted in guests.restore(&self.classic, &stored.classic_members, &mut owners) {
+                self.classic.leave(now, &evicted, None).expect("it was just restored");
+            }
+            self.backing = Backing::Guests(guests);
+        }
+    }
+
+    /// Stores what has changed, without waiting for the disk. Returns the offset to wait for.
+    ///
+    /// Ownership goes first: restoring copes with ownership that is newer than the clients' state, but not the reverse.
+    fn save(&mut self) -> Result<Offset> {
+        self.is_unsaved |= self.classic.take_changed() | self.modern.take_changed();
+        self.groups.save(&self.store, &self.name)?;
+        if self.is_unsaved {
+            let (classic, classic_members) = self.classic.snapshot(|member| match &self.backing {
+                Backing::Guests(guests) => guests.snapshot(member),
+                Backing::Alone(_) | Backing::Nobody => None,
+            });
+            let clients = Clients { classic, classic_members, consumer_members: self.modern.snapshot() };
+            self.store.update(&self.name, |stored| stored.clients.update_to(&clients))?;
+            self.is_unsaved = false;
+        }
+        Ok(self.store.end_of(&self.name))
+    }
+
+    /// Returns whether the group has members or unsaved changes. A group whose term has ended stays until the next term
+    /// replaces it, so that its members are told NOT_COORDINATOR and not UNKNOWN_MEMBER_ID.
+    fn is_needed(&self) -> bool {
+        !self.is_deserted() || self.is_unsaved || self.store.check_open().is_err()
+    }
+
+    /// Whether nobody is here, nor was told to come.
+    pub(crate) fn is_deserted(&self) -> bool {
+        self.classic.is_deserted() && self.modern.is_empty()
+    }
+
+    /// Decides with the first member who shares out. Where the server does, only what it knows can be agreed on.
+    ///
+    /// # Errors
+    /// Why clients cannot read for the group.
+    pub(crate) fn prepare(&mut self, joining: &mut Joining) -> Result<()> {
+        let is_known = |(protocol, _): &(String, Vec<u8>)| assignor(protocol).is_some();
+        // Those who were promised a place have no say yet: they may never come.
+        if self.classic.members().len() == 0 {
+            // Whoever was here before lets go first.
+            self.backing = Backing::Nobody;
+            self.backing = if joining.protocol_type == "consumer" && joining.protocols.iter().all(is_known) {
+                if self.groups.taken().contains(&self.name) {
+                    return Err(Error::GroupInUse { group: self.name.clone() });
+                }
+                self.classic.is_led_by(Leader::Server);
+                Backing::Guests(Guests::new(Arc::clone(&self.groups), Arc::clone(&self.registry), &self.name))
+            } else {
+                self.classic.is_led_by(Leader::Member);
+                Backing::Alone(self.groups.reserve(&self.name)?)
+            };
+        }
+        if matches!(self.backing, Backing::Guests(_)) {
+            joining.protocols.retain(is_known);
+        }
+        Ok(())
+    }
+
+    /// Takes out who is late, of whatever kind.
+    fn tick(&mut self, now: Duration) {
+        for member in self.classic.tick(now) {
+            let reason = "it had sent no heartbeat within session.timeout.ms, or had not asked for its share";
+            let group = self.name.clone();
+            self.registry.home().alerts.tell(Alert::MemberEvicted { group, member, reason });
+        }
+        self.modern.tick();
+        if let Backing::Guests(guests) = &self.backing {
+            guests.tick();
+        }
+    }
+
+    /// Roughly the memory that the clients have it take.
+    fn bytes(&self) -> usize {
+        self.name.len() + ENTRY_BYTES + self.classic.bytes() + self.modern.bytes()
+    }
+
+    /// Shares out where the server leads, and has the clients join anew when there is something else for them.
+    fn move_on(&mut self, now: Duration) {
+        if self.store.check_open().is_err() {
+            self.classic.dismiss_all();
+            self.modern = Modern::default();
+        }
+        if self.classic.is_deserted() {
+            self.backing = Backing::Nobody;
+        }
+        let Backing::Guests(guests) = &mut self.backing else { return };
+        let moved = if self.classic.awaits_server() {
+            guests.share_out(now, &self.classic).map(|shares| {
+                shares.into_iter().for_each(|shares| self.classic.hand_out(now, shares));
+            })
+        } else {
+            guests.have_news(&self.classic).map(|is_news| {
+                if is_news && self.classic.phase() == Phase::Stable {
+                    self.classic.rebalance(now);
+                }
+            })
+        };
+        if moved.is_err() {
+            // A queue has the group, or its offsets cannot be read. The clients join anew, and are told why.
+            self.classic.dismiss_all();
+            self.backing = Backing::Nobody;
+        }
+    }
+
+    fn note(&self, member: &str, notes: &[Note<'_>]) -> Result<(Offset, Vec<bool>)> {
+        match &self.backing {
+            Backing::Guests(guests) => guests.note(&self.classic, member, notes),
+            Backing::Alone(_) | Backing::Nobody => {
+                Ok((self.groups.offsets_at_hand()?.note(&self.name, notes)?, vec![true; notes.len()]))
+            }
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! DescribeAcls, CreateAcls and DeleteAcls: who may do what, as Kafka's admin clients read and change it.
+
+use std::borrow::Cow;
+
+use crate::broker::auth::acl::{Acl, Permission};
+use crate::broker::auth::resource::{NameMatch, Operation, Resource, ResourceKind, ResourcePattern};
+use crate::common::error::Error;
+use crate::kafka::authorize::check;
+use crate::kafka::context::Session;
+use crate::kafka::handlers::configs::{Refused, denied, outcome};
+use crate::kafka::protocol::error_code;
+use crate::kafka::protocol::messages::acls::{
+    AclCreation, AclCreationResult, AclDescription, CreateAclsRequest, CreateAclsResponse, DeleteAclsFilter,
+    DeleteAclsFilterResult, DeleteAclsMatchingAcl, DeleteAclsRequest, DeleteAclsResponse, DescribeAclsRequest,
+    DescribeAclsResource, DescribeAclsResponse,
+};
+
+/// In a filter, whatever it is.
+const ANY: i8 = 1;
+/// In a filter, the patterns that a resource of the name fits.
+const MATCH: i8 = 2;
+/// How Kafka writes that an ACL is for every host.
+const EVERYWHERE: &str = "*";
+
+/// Answers DescribeAcls, resource by resource.
+pub(crate) async fn describe_acls(
+    session: &Session,
+    request: DescribeAclsRequest<'_>,
+    _version: i16,
+) -> Option<DescribeAclsResponse<'static>> {
+    let filter = Filter::new(Fields {
+        resource_type: request.resource_type_filter,
+        name: request.resource_name_filter.as_deref(),
+        pattern_type: request.pattern_type_filter,
+        principal: request.principal_filter.as_deref(),
+        host: request.host_filter.as_deref(),
+        operation: request.operation,
+        permission_type: request.permission_type,
+    });
+    let listed = check_allowed(session, Operation::Describe).and_then(|()| {
+        let filter = filter?;
+        let acls = session.broker().acls().list()?;
+        Ok(acls.into_iter().filter(|acl| filter.fits(acl)).collect::<Vec<_>>())
+    });
+    let (acls, done) = listed.map_or_else(|refused| (Vec::new(), Err(refused)), |acls| (acls, Ok(())));
+    let (error_code, error_message) = outcome(done);
+    let resource = |of_one: &[Acl]| {
+        let ResourcePattern { kind, name, matches } = of_one[0].resource.clone();
+        DescribeAclsResource {
+            resource_type: kind.code().cast_signed(),
+            resource_name: name.into(),
+            pattern_type: matches.code().cast_signed(),
+            acls: of_one.iter().map(described).collect(),
+            ..Default::default()
+        }
+    };
+    let resources = acls.chunk_by(|one, next| one.resource == next.resource).map(resource).collect();
+    Some(DescribeAclsResponse { error_code, error_message, resources, ..Default::default() })
+}
+
+fn described(acl: &Acl) -> AclDescription<'static> {
+    AclDescription {
+        principal: acl.principal.to_string().into(),
+        host: host_of(acl),
+        operation: acl.operation.code().cast_signed(),
+        permission_type: acl.permission.code().cast_signed(),
+        ..Default::default()
+    }
+}
+
+fn host_of(acl: &Acl) -> Cow<'static, str> {
+    acl.host.map_or(EVERYWHERE.into(), |host| host.to_string().into())
+}
+
+/// Answers CreateAcls: those that can be are added together, the others refused for themselves.
+pub(crate) async fn create_acls(
+    session: &Session,
+    request: CreateAclsRequest<'_>,
+    _version: i16,
+) -> Option<CreateAclsResponse<'static>> {
+    let allowed = check_allowed(session, Operation::Alter);
+    let wanted: Vec<Result<Acl, Refused>> =
+        request.creations.iter().map(|creation| allowed.clone().and_then(|()| read(creation))).collect();
+    let valid: Vec<Acl> = wanted.iter().flatten().cloned().collect();
+    let added = session.blocking(|| session.broker().acls().add(valid)).await.map_err(refused);
+    let result = |wanted: Result<Acl, Refused>| {
+        let (error_code, error_message) = outcome(wanted.and_then(|_| added.clone()));
+        AclCreationResult { error_code, error_message, ..Default::default() }
+    };
+    Some(CreateAclsResponse { results: wanted.into_iter().map(result).collect(), ..Default::default() })
+}
+
+/// An ACL as it is on the wire.
+///
+/// # Errors
+/// Says what cannot be about anything here.
+pub(crate) fn read(creation: &AclCreation<'_>) -> Result<Acl, Refused> {
+    let resource = ResourcePattern {
+        kind: known(creation.resource_type, "resourceType", ResourceKind::from_code)?,
+        name: creation.resource_name.to_string(),
+        matches: known(creation.resource_pattern_type, "patternType", NameMatch::from_code)?,
+    };
+    let host = match &*creation.host {
+        EVERYWHERE => None,
+        host => Some(host.parse().map_err(|_| invalid(format!("Invalid host {host}: it is an IP address, or *")))?),
+    };
+    let acl = Acl {
+        resource,
+        principal: creation.principal.parse().map_err(|error: Error| invalid(error.to_string()))?,
+        host: None,
+        operation: known(creation.operation, "operation", Operation::from_code)?,
+        permission: known(creation.permission_type, "permissionType", Permission::from_code)?,
+    };
+    let acl = match host {
+        Some(host) => acl.only_from(host),
+        None => acl,
+    };
+    acl.check().map_err(refused)?;
+    Ok(acl)
+}
+
+/// The same the other way round.
+#[cfg(feature = "cli")]
+pub(crate) fn creation(acl: &Acl) -> AclCreation<'static> {
+    let AclDescription { principal, host, operation, permission_type, .. } = described(acl);
+    AclCreation {
+        resource_type: acl.resource.kind.code().cast_signed(),
+        resource_name: acl.resource.name.clone().into(),
+        resource_pattern_type: acl.resource.matches.code().cast_signed(),
+        principal,
+        host,
+        operation,
+        permission_type,
+        ..Default::default()
+    }
+}
+
+/// Answers DeleteAcls: for each filter, what has gone.
+pub(crate) async fn delete_acls(
+    session: &Session,
+    request: DeleteAclsRequest<'_>,
+    _version: i16,
+) -> Option<DeleteAclsResponse<'static>> {
+    let delete = |asked: &DeleteAclsFilter<'_>| {
+        check_allowed(session, Operation::Alter)?;
+        let filter = Filter::new(Fields {
+            resource_type: asked.resource_type_filter,
+            name: asked.resource_name_filter.as_deref(),
+            pattern_type: asked.pattern_type_filter,
+            principal: asked.principal_filter.as_deref(),
+            host: asked.host_filter.as_deref(),
+            operation: asked.operation,
+            permission_type: asked.permission_type,
+        })?;
+        session.broker().acls().remove(|acl| filter.fits(acl)).map_err(refused)
+    };
+    let result = |deleted: Result<Vec<Acl>, Refused>| {
+        let (acls, done) = deleted.map_or_else(|refused| (Vec::new(), Err(refused)), |acls| (acls, Ok(())));
+        let (error_code, error_message) = outcome(done);
+        let matching_acls = acls.iter().map(gone).collect();
+        DeleteAclsFilterResult { error_code, error_message, matching_acls, ..Default::default() }
+    };
+    let filter_results = session.blocking(|| request.filters.iter().map(delete).map(result).collect()).await;
+    Some(DeleteAclsResponse { filter_results, ..Default::default() })
+}
+
+fn gone(acl: &Acl) -> DeleteAclsMatchingAcl<'static> {
+    let AclDescription { principal, host, operation, permission_type, .. } = described(acl);
+    DeleteAclsMatchingAcl {
+        resource_type: acl.resource.kind.code().cast_signed(),
+        resource_name: acl.resource.name.clone().into(),
+        pattern_type: acl.resource.matches.code().cast_signed(),
+        principal,
+        host,
+        operation,
+        permission_type,
+        ..Default::default()
+    }
+}
+
+/// Refuses those who may not, and all but super users while nobody is asked about anything.
+fn check_allowed(session: &Session, operation: Operation) -> Result<(), Refused> {
+    check(session, operation, &Resource::CLUSTER).map_err(denied)?;
+    let guard = &session.registry().home().guard;
+    if !session.caller().principal().is_some_and(|principal| guard.may_govern(principal)) {
+        let message = "No Authorizer is configured: the broker was not opened to deny by default, and has no ACLs yet.";
+        return Err(Refused::new(error_code::SECURITY_DISABLED, message));
+    }
+    Ok(())
+}
+
+fn refused(error: Error) -> Refused {
+    match &error {
+        Error::InvalidConfig { .. } => invalid(error.to_string()),
+        Error::Unsupported { .. } => Refused::new(error_code::SECURITY_DISABLED, error.to_string()),
+        _ => error.into(),
+    }
+}
+
+fn invalid(message: String) -> Refused {
+    Refused::new(error_code::INVALID_REQUEST, message)
+}
+
+fn known<T>(code: i8, what: &str, find: impl Fn(u8) -> Option<T>) -> Result<T, Refused> {
+    u8::try_from(code).ok().and_then(find).ok_or_else(|| invalid(format!("Invalid {what} {code}")))
+}
+
+/// The fields of a filter, as they came.
+struct Fields<'a> {
+    resource_type: i8,
+    name: Option<&'a str>,
+    pattern_type: i8,
+    principal: Option<&'a str>,
+    host: Option<&'a str>,
+    operation: i8,
+    permission_type: i8,
+}
+
+/// Which ACLs are meant; `None` is any.
+struct Filter<'a> {
+    kind: Option<ResourceKind>,
+    name: Option<&'a str>,
+    patterns: Patterns,
+    principal: Option<&'a str>,
+    host: Option<&'a str>,
+    operation: Option<Operation>,
+    permission: Option<Permission>,
+}
+
+/// Which patterns a filter's name means.
+enum Patterns {
+    Named,
+    /// Those that a resource of that name fits.
+    Fitting,
+    NamedSo(NameMatch),
+}
+
+impl<'a> Filter<'a> {
+    fn new(fields: Fields<'a>) -> Result<Self, Refused> {
+        fn unless_any<T>(code: i8, what: &str, find: impl Fn(u8) -> Option<T>) -> Result<Option<T>, Refused> {
+            if code == ANY { Ok(None) } else { known(code, what, find).map(Some) }
+        }
+        let patterns = match fields.pattern_type {
+            ANY => Patterns::Named,
+            MATCH => Patterns::Fitting,
+            code => Patterns::NamedSo(known(code, "patternType", NameMatch::from_code)?),
+        };
+        Ok(Self {
+            kind: unless_any(fields.resource_type, "resourceType", ResourceKind::from_code)?,
+            name: fields.name,
+            patterns,
+            principal: fields.principal,
+            host: fields.host,
+            operation: unless_any(fields.operation, "operation", Operation::from_code)?,
+            permission: unless_any(fields.permission_type, "permissionType", Permission::from_code)?,
+        })
+    }
+
+    fn fits(&self, acl: &Acl) -> bool {
+        let ResourcePattern { kind, name, matches } = &acl.resource;
+        let is_named = self.name.is_none_or(|wanted| wanted == name);
+        let is_meant = match self.patterns {
+            Patterns::Named => is_named,
+            Patterns::NamedSo(wanted) => is_named && wanted == *matches,
+            Patterns::Fitting => self.name.is_none_or(|name| acl.resource.fits(&Resource::new(*kind, name))),
+        };
+        is_meant
+            && self.kind.is_none_or(|wanted| wanted == *kind)
+            && self.principal.is_none_or(|wanted| wanted == acl.principal.as_str())
+            && self.host.is_none_or(|wanted| wanted == host_of(acl))
+            && self.operation.is_none_or(|wanted| wanted == acl.operation)
+            && self.permission.is_none_or(|wanted| wanted == acl.permission)
+    }
+}

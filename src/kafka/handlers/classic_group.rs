@@ -1,0 +1,293 @@
+//! Members of consumer groups that speak Kafka's classic protocol.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::broker::auth::resource::{Operation, Resource};
+use crate::common::error::{Error, Result};
+
+use crate::kafka::authorize::check;
+use crate::kafka::cluster_view::Node;
+use crate::kafka::context::Session;
+use crate::kafka::group::classic::{Caller, Client, Joined, Joining, Refusal};
+use crate::kafka::group::classic_adapter::Subscription;
+use crate::kafka::group::registry::{ClientGroup, ClientGroups};
+use crate::kafka::protocol::error_code;
+use crate::kafka::protocol::messages::groups::{
+    Coordinator, FindCoordinatorRequest, FindCoordinatorResponse, HeartbeatRequest, HeartbeatResponse,
+    JoinGroupRequest, JoinGroupResponse, JoinGroupResponseMember, LeaveGroupRequest, LeaveGroupResponse,
+    MemberIdentity, MemberResponse, SyncGroupRequest, SyncGroupResponse,
+};
+
+/// Which broker looks after a group, or after a transaction: one for all of them.
+pub(crate) async fn find_coordinator(
+    session: &Session,
+    request: FindCoordinatorRequest<'_>,
+    version: i16,
+) -> Option<FindCoordinatorResponse<'static>> {
+    const TRANSACTION: i8 = 1;
+    let id = session.coordinator();
+    let found =
+        session.nodes().into_iter().find(|node| Some(node.id) == id).ok_or(error_code::COORDINATOR_NOT_AVAILABLE);
+    let is_found = found.as_ref().map(drop).map_err(|code| *code);
+    let (node_id, host, port) = found.map_or((-1, String::new(), 0), |Node { id, host, port, .. }| (id, host, port));
+    let port = i32::from(port);
+    let check = |key: &str| {
+        let resource = match request.key_type {
+            TRANSACTION => Resource::transactional_id(key),
+            _ => Resource::group(key),
+        };
+        check(session, Operation::Describe, &resource).and(is_found)
+    };
+    if version < 4 {
+        return Some(match check(&request.key) {
+            Ok(()) => FindCoordinatorResponse { node_id, host: host.into(), port, ..Default::default() },
+            Err(error_code) => FindCoordinatorResponse { error_code, node_id: -1, port: -1, ..Default::default() },
+        });
+    }
+    let coordinator = |key: Cow<'_, str>| match check(&key) {
+        Ok(()) => Coordinator {
+            key: key.into_owned().into(),
+            node_id,
+            host: host.clone().into(),
+            port,
+            error_message: None,
+            ..Default::default()
+        },
+        Err(error_code) => {
+            Coordinator { key: key.into_owned().into(), error_code, node_id: -1, port: -1, ..Default::default() }
+        }
+    };
+    let coordinators = request.coordinator_keys.into_iter().map(coordinator).collect();
+    Some(FindCoordinatorResponse { coordinators, ..Default::default() })
+}
+
+/// Joins a group, or joins it anew. Answered when all others have, too.
+pub(crate) async fn join_group(
+    session: &Session,
+    request: JoinGroupRequest<'_>,
+    version: i16,
+) -> Option<JoinGroupResponse<'static>> {
+    let member_id = request.member_id.to_string();
+    let refused = |error_code, member_id: String| {
+        Some(JoinGroupResponse { error_code, member_id: member_id.into(), ..Default::default() })
+    };
+    if let Err(code) = check(session, Operation::Read, &Resource::group(&*request.group_id)) {
+        return refused(code, member_id);
+    }
+    if request.group_id.is_empty() {
+        return refused(error_code::INVALID_GROUP_ID, member_id);
+    }
+    let Some(session_timeout) = timeout(request.session_timeout_ms).filter(|timeout| *timeout <= SESSION_TIMEOUT_MAX)
+    else {
+        return refused(error_code::INVALID_SESSION_TIMEOUT, member_id);
+    };
+    if request.protocols.len() > PROTOCOLS_MAX {
+        return refused(error_code::INCONSISTENT_GROUP_PROTOCOL, member_id);
+    }
+    let protocols: Vec<(String, Vec<u8>)> =
+        request.protocols.iter().map(|protocol| (protocol.name.to_string(), protocol.metadata.to_vec())).collect();
+    let subscription = protocols.first().and_then(|(_, metadata)| Subscription::read(metadata).ok());
+    let joining = Joining {
+        member: member_id.clone(),
+        fresh: fresh_id(session, request.group_instance_id.as_deref()),
+        instance: request.group_instance_id.map(Cow::into_owned),
+        asks_twice: version >= 4,
+        client: client(session),
+        session_timeout,
+        rebalance_timeout: timeout(request.rebalance_timeout_ms).unwrap_or(session_timeout),
+        initial_delay: session.limits().initial_rebalance_delay,
+        protocol_type: request.protocol_type.into_owned(),
+        protocols,
+        topics: subscription.unwrap_or_default().topics,
+    };
+    // They are read when the first one asks, from the disk.
+    if let Err(error) = session.blocking(|| session.groups().prepare_store()).await {
+        return refused(code(&error), member_id);
+    }
+    let groups = ClientGroups::of(session);
+    if let Err(refusal) = groups.check_room() {
+        return refused(refusal.code(), member_id);
+    }
+    match async { groups.find_or_make(&request.group_id)?.join(joining).await }.await {
+        Ok(Ok(joined)) => Some(joined.into()),
+        Ok(Err(Refusal::MemberIdRequired(fresh))) => refused(error_code::MEMBER_ID_REQUIRED, fresh),
+        Ok(Err(refusal)) => refused(refusal.code(), member_id),
+        Err(error) => refused(code(&error), member_id),
+    }
+}
+
+/// Asks for a share; the leader brings all. Answered when it has.
+pub(crate) async fn sync_group(
+    session: &Session,
+    request: SyncGroupRequest<'_>,
+    _: i16,
+) -> Option<SyncGroupResponse<'static>> {
+    if let Err(error_code) = check(session, Operation::Read, &Resource::group(&*request.group_id)) {
+        return Some(SyncGroupResponse { error_code, ..Default::default() });
+    }
+    let (kind, name) = (request.protocol_type.as_deref(), request.protocol_name.as_deref());
+    let shares = request.assignments.iter().map(|share| (share.member_id.to_string(), share.assignment.to_vec()));
+    let caller = Caller {
+        member: &request.member_id,
+        instance: request.group_instance_id.as_deref(),
+        generation: request.generation_id,
+    };
+    let synced = async {
+        let group = find_group(session, &request.group_id).await?;
+        if !request.assignments.is_empty() {
+            ClientGroups::of(session).check_room().map_err(|refusal| refusal.code())?;
+        }
+        outcome(group.sync(|classic, now| classic.sync(now, caller, kind.zip(name), shares.collect())).await)
+    };
+    let (error_code, assignment) = match synced.await {
+        Ok(share) => (0, share),
+        Err(code) => (code, Vec::new()),
+    };
+    Some(SyncGroupResponse {
+        error_code,
+        protocol_type: request.protocol_type.map(|kind| kind.into_owned().into()),
+        protocol_name: request.protocol_name.map(|name| name.into_owned().into()),
+        assignment: assignment.into(),
+        ..Default::default()
+    })
+}
+
+/// A member lives, and hears whether it is to join anew.
+pub(crate) async fn heartbeat(
+    session: &Session,
+    request: HeartbeatRequest<'_>,
+    _: i16,
+) -> Option<HeartbeatResponse<'static>> {
+    if let Err(error_code) = check(session, Operation::Read, &Resource::group(&*request.group_id)) {
+        return Some(HeartbeatResponse { error_code, ..Default::default() });
+    }
+    let caller = Caller {
+        member: &request.member_id,
+        instance: request.group_instance_id.as_deref(),
+        generation: request.generation_id,
+    };
+    let group = find_group(session, &request.group_id).await;
+    let heard = group.and_then(|group| outcome(group.request(|state, now| state.classic.heartbeat(now, caller))));
+    Some(HeartbeatResponse { error_code: heard.err().unwrap_or(0), ..Default::default() })
+}
+
+/// Members leave.
+pub(crate) async fn leave_group(
+    session: &Session,
+    request: LeaveGroupRequest<'_>,
+    version: i16,
+) -> Option<LeaveGroupResponse<'static>> {
+    if let Err(error_code) = check(session, Operation::Read, &Resource::group(&*request.group_id)) {
+        return Some(LeaveGroupResponse { error_code, ..Default::default() });
+    }
+    let group = match find_group(session, &request.group_id).await {
+        Err(error_code) if error_code != error_code::UNKNOWN_MEMBER_ID => {
+            return Some(LeaveGroupResponse { error_code, ..Default::default() });
+        }
+        group => group,
+    };
+    let leave = |member: &str, instance: Option<&str>| {
+        let group = group.as_ref().map_err(|code| *code);
+        let left =
+            group.and_then(|group| outcome(group.request(|state, now| state.classic.leave(now, member, instance))));
+        left.err().unwrap_or(0)
+    };
+    let left = |member: MemberIdentity<'_>| MemberResponse {
+        error_code: leave(&member.member_id, member.group_instance_id.as_deref()),
+        member_id: member.member_id.into_owned().into(),
+        group_instance_id: member.group_instance_id.map(|name| name.into_owned().into()),
+        ..Default::default()
+    };
+    let response = match version {
+        ..3 => LeaveGroupResponse { error_code: leave(&request.member_id, None), ..Default::default() },
+        _ => LeaveGroupResponse { members: request.members.into_iter().map(left).collect(), ..Default::default() },
+    };
+    if let Ok(group) = group {
+        // The members have left even if this fails. At worst a restart restores them for one session timeout.
+        let _ = group.persist().await;
+    }
+    Some(response)
+}
+
+/// Finds the group that a member names, after loading the stored groups if need be.
+pub(crate) async fn find_group(session: &Session, name: &str) -> Result<Arc<ClientGroup>, i16> {
+    let groups = ClientGroups::loaded(session).await.map_err(|error| code(&error))?;
+    groups.find(name).ok_or(error_code::UNKNOWN_MEMBER_ID)
+}
+
+/// Ways of sharing out that a member may know. Clients have one to four; each is looked for with all other members.
+const PROTOCOLS_MAX: usize = 64;
+/// Kafka's `group.max.session.timeout.ms`. There is no minimum: a client that is late harms itself.
+const SESSION_TIMEOUT_MAX: Duration = Duration::from_secs(30 * 60);
+
+fn timeout(ms: i32) -> Option<Duration> {
+    u64::try_from(ms).ok().filter(|ms| *ms > 0).map(Duration::from_millis)
+}
+
+/// Who the session's client is, for people.
+pub(crate) fn client(session: &Session) -> Client {
+    // The slash is Kafka's.
+    Client { id: short(session.client_id()).into(), host: format!("/{}", session.peer().ip()) }
+}
+
+/// A name for a new member: what people know it by, and what nobody else has.
+pub(crate) fn fresh_id(session: &Session, instance: Option<&str>) -> String {
+    let fs = &session.registry().home().fs;
+    let (high, low) = (fs.random(), fs.random());
+    let (a, b, c, d, e) = (high >> 32, (high >> 16) & 0xffff, high & 0xffff, low >> 48, low & 0xffff_ffff_ffff);
+    format!("{}-{a:08x}-{b:04x}-{c:04x}-{d:04x}-{e:012x}", short(instance.unwrap_or(session.client_id())))
+}
+
+/// A name of somebody's own choice, as far as it is kept.
+fn short(name: &str) -> &str {
+    &name[..name.floor_char_boundary(249)]
+}
+
+/// Why clients cannot read for a group, or commit.
+pub(crate) fn code(error: &Error) -> i16 {
+    error_code::coordinator_code(error)
+}
+
+fn outcome<T>(result: Result<Result<T, Refusal>>) -> Result<T, i16> {
+    result.map_err(|error| code(&error))?.map_err(|refusal| refusal.code())
+}
+
+impl Refusal {
+    /// Kafka's number for it.
+    pub(crate) fn code(&self) -> i16 {
+        match self {
+            Self::UnknownMember => error_code::UNKNOWN_MEMBER_ID,
+            Self::FencedInstance => error_code::FENCED_INSTANCE_ID,
+            Self::IllegalGeneration => error_code::ILLEGAL_GENERATION,
+            Self::RebalanceInProgress => error_code::REBALANCE_IN_PROGRESS,
+            Self::InconsistentProtocol => error_code::INCONSISTENT_GROUP_PROTOCOL,
+            Self::MemberIdRequired(_) => error_code::MEMBER_ID_REQUIRED,
+            Self::Full => error_code::GROUP_MAX_SIZE_REACHED,
+            Self::NoRoom => error_code::COORDINATOR_NOT_AVAILABLE,
+        }
+    }
+}
+
+impl From<Joined> for JoinGroupResponse<'static> {
+    fn from(joined: Joined) -> Self {
+        let members = joined.members.into_iter().map(|member| JoinGroupResponseMember {
+            member_id: member.member.into(),
+            group_instance_id: member.instance.map(Into::into),
+            metadata: member.metadata.into(),
+            ..Default::default()
+        });
+        Self {
+            generation_id: joined.generation,
+            protocol_type: Some(joined.protocol_type.into()),
+            protocol_name: Some(joined.protocol.into()),
+            leader: joined.leader.into(),
+            // Older clients share out for nothing: what they bring is passed over.
+            skip_assignment: joined.keeps_shares,
+            member_id: joined.member.into(),
+            members: members.collect(),
+            ..Default::default()
+        }
+    }
+}

@@ -1,0 +1,661 @@
+//! DescribeConfigs, AlterConfigs and IncrementalAlterConfigs: settings as Kafka's admin clients read and change them.
+//!
+//! Names, parsing and limits are those of `config`. Here is what Kafka has besides: how it writes "no limit", what a
+//! setting's type is called, and settings that every client knows and that have nothing to decide here.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::topic::registry::Registry;
+use crate::common::config::{SEGMENT_BYTES_MIN, TopicConfig};
+use crate::common::error::Error;
+use crate::common::types::TopicName;
+use crate::kafka::authorize::check;
+use crate::kafka::context::Session;
+use crate::kafka::protocol::error_code;
+use crate::kafka::protocol::messages::configs::{
+    AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, DescribeConfigsRequest,
+    DescribeConfigsResourceResult, DescribeConfigsResponse, DescribeConfigsResult, DescribeConfigsSynonym,
+    IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,
+};
+use crate::kafka::protocol::messages::topics::CreatableTopicConfigs;
+
+/// Kafka's numbers for kinds of resources.
+const TOPIC: i8 = 2;
+const BROKER: i8 = 4;
+
+/// Kafka's numbers for where a value comes from.
+const SET_FOR_THE_TOPIC: i8 = 1;
+const SET_AT_START: i8 = 4;
+const DEFAULT: i8 = 5;
+
+/// Kafka's numbers for what an incremental change does.
+const SET: i8 = 0;
+const DELETE: i8 = 1;
+const APPEND: i8 = 2;
+const SUBTRACT: i8 = 3;
+
+/// A request, or a part of one, that is refused: what the client is told.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Refused {
+    pub(crate) code: i16,
+    pub(crate) message: String,
+}
+
+impl Refused {
+    pub(crate) fn new(code: i16, message: impl Into<String>) -> Self {
+        Self { code, message: message.into() }
+    }
+}
+
+impl From<Error> for Refused {
+    fn from(error: Error) -> Self {
+        Self::new(error_code::code(&error), error.to_string())
+    }
+}
+
+/// What a client is told that may not do what it asks for.
+pub(crate) fn denied(code: i16) -> Refused {
+    Refused::new(code, "Authorization failed.")
+}
+
+/// What Kafka calls the type of a setting, with its number.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Kind {
+    Boolean = 1,
+    Text = 2,
+    Int = 3,
+    Long = 5,
+    Double = 6,
+    List = 7,
+}
+
+impl Kind {
+    /// Whether a text is of this kind.
+    fn allows(self, text: &str) -> bool {
+        match self {
+            Self::Boolean => matches!(text, "true" | "false"),
+            Self::Int | Self::Long => text.parse::<i64>().is_ok(),
+            Self::Double => text.parse::<f64>().is_ok(),
+            Self::Text | Self::List => true,
+        }
+    }
+}
+
+/// A setting of Kafka's that clients and suites send as a matter of course, and that changes nothing here. It is taken,
+/// so that they work; whoever asks is told the value that holds.
+struct Idle {
+    name: &'static str,
+    kind: Kind,
+    value: &'static str,
+    /// Other values would promise what nobody keeps.
+    is_only_value: bool,
+    why: &'static str,
+}
+
+const fn idle(name: &'static str, kind: Kind, value: &'static str, why: &'static str) -> Idle {
+    Idle { name, kind, value, is_only_value: false, why }
+}
+
+const fn only(name: &'static str, kind: Kind, value: &'static str, why: &'static str) -> Idle {
+    Idle { name, kind, value, is_only_value: true, why }
+}
+
+/// Kafka's "no limit" for some of its numbers; the others have -1.
+const LONG_MAX: &str = "9223372036854775807";
+
+const IDLE: [Idle; 21] = [
+    idle("compression.type", Kind::Text, "producer", "Batches are kept as their producers have compressed them."),
+    idle("compression.gzip.level", Kind::Int, "-1", "Batches are kept as their producers have compressed them."),
+    idle("compression.lz4.level", Kind::Int, "9", "Batches are kept as their producers have compressed them."),
+    idle("compression.zstd.level", Kind::Int, "3", "Batches are kept as their producers have compressed them."),
+    idle("min.insync.replicas", Kind::Int, "1", "There is one replica."),
+    idle("unclean.leader.election.enable", Kind::Boolean, "false", "There is one replica."),
+    idle("leader.replication.throttled.replicas", Kind::List, "", "There is one replica."),
+    idle("follower.replication.throttled.replicas", Kind::List, "", "There is one replica."),
+    idle("index.interval.bytes", Kind::Int, "4096", "Indexes look after themselves."),
+    idle("segment.index.bytes", Kind::Int, "10485760", "Indexes look after themselves."),
+    idle("segment.jitter.ms", Kind::Long, "0", "Segments begin when they are due."),
+    idle("preallocate", Kind::Boolean, "true", "Segments always have their room on the disk."),
+    idle("file.delete.delay.ms", Kind::Long, "0", "What is let go of is removed at once."),
+    idle("message.format.version", Kind::Text, "3.0-IV1", "There is one format."),
+    idle("message.downconversion.enable", Kind::Boolean, "false", "There is one format."),
+    only("message.timestamp.type", Kind::Text, "CreateTime", "Timestamps are taken as they come."),
+    only("remote.storage.enable", Kind::Boolean, "false", "All records are on this machine."),
+    idle("remote.copy.disable", Kind::Boolean, "false", "All records are on this machine."),
+    idle("remote.log.delete.on.disable", Kind::Boolean, "false", "All records are on this machine."),
+    idle("local.retention.bytes", Kind::Long, "-2", "All records are on this machine."),
+    idle("local.retention.ms", Kind::Long, "-2", "All records are on this machine."),
+];
+
+/// The type that a setting of `config` has in Kafka.
+fn kind(name: &str) -> Kind {
+    match name {
+        "segment.bytes" | "max.message.bytes" | "disk.priority" => Kind::Int,
+        "cleanup.policy" => Kind::List,
+        "min.cleanable.dirty.ratio" => Kind::Double,
+        "retention.consumed" | "atomic.batches" => Kind::Boolean,
+        _ => Kind::Long,
+    }
+}
+
+/// A topic's settings but for the number of its partitions, which is none to Kafka, in Kafka's words.
+fn entries(config: &TopicConfig) -> impl Iterator<Item = (&'static str, String)> + use<> {
+    let settings = config.entries().into_iter().filter(|(name, _)| *name != PARTITIONS);
+    settings.map(|(name, value)| match (value.as_str(), name) {
+        ("never", "flush.ms" | "flush.messages") => (name, LONG_MAX.into()),
+        ("never", _) => (name, "-1".into()),
+        _ => (name, value),
+    })
+}
+
+/// Limits that [`TopicConfig::entries`] lists only when they are set. Kafka describes "no limit" as [`LONG_MAX`].
+const OPTIONAL_LIMITS: [&str; 4] = [
+    "max.compaction.lag.ms",
+    "message.timestamp.before.max.ms",
+    "message.timestamp.after.max.ms",
+    "message.timestamp.difference.max.ms",
+];
+
+/// Returns all settings with their defaults, including those that are not listed while they are off.
+fn defaults() -> impl Iterator<Item = (&'static str, String)> {
+    let limits = OPTIONAL_LIMITS.map(|name| (name, LONG_MAX.to_string()));
+    entries(&TopicConfig::default()).chain(limits).chain([(ATOMIC_BATCHES, false.to_string())])
+}
+
+const ATOMIC_BATCHES: &str = "atomic.batches";
+const PARTITIONS: &str = "partitions";
+
+/// A change of one setting.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Change {
+    Set(String),
+    /// Back to the default.
+    Reset,
+    /// One more in a list.
+    Append(String),
+    /// One less in a list.
+    Subtract(String),
+}
+
+/// The settings that `before` becomes by some changes, within the limits.
+///
+/// Kafka allows smaller segments than this broker has. A `segment.bytes` below the minimum is raised to it.
+pub(crate) fn changed<'a>(
+    before: &TopicConfig,
+    changes: impl IntoIterator<Item = (&'a str, Change)>,
+) -> Result<TopicConfig, Refused> {
+    let mut config = before.clone();
+    for (name, change) in changes {
+        change_one(&mut config, name, change)?;
+    }
+    config.segment_bytes = config.segment_bytes.max(SEGMENT_BYTES_MIN);
+    config.check()?;
+    Ok(config)
+}
+
+fn change_one(config: &mut TopicConfig, name: &str, change: Change) -> Result<(), Refused> {
+    let refuse = |message: String| Err(Refused::new(error_code::INVALID_CONFIG, message));
+    if let Some(idle) = IDLE.iter().find(|idle| idle.name == name) {
+        return match change {
+            Change::Set(value) if idle.is_only_value && value != idle.value => refuse(format!(
+                "Invalid value {value} for configuration {name}: it can only be {}. {}",
+                idle.value, idle.why
+            )),
+            Change::Set(value) if !idle.kind.allows(&value) => {
+                refuse(format!("Invalid value {value} for configuration {name}: Not a value of type {:?}", idle.kind))
+            }
+            _ => Ok(()),
+        };
+    }
+    let Some((_, default)) = defaults().find(|(known, _)| *known == name) else {
+        return refuse(format!("Unknown topic config name: {name}"));
+    };
+    let value = match change {
+        Change::Set(value) => value,
+        Change::Reset => default,
+        Change::Append(_) | Change::Subtract(_) if kind(name) != Kind::List => {
+            return refuse(format!("Can't append to or subtract from {name}: its type is not LIST."));
+        }
+        Change::Append(more) => {
+            let now = current(config, name);
+            let more = more.split(',').filter(|more| !now.split(',').any(|has| has == *more));
+            std::iter::once(now.as_str()).chain(more).collect::<Vec<_>>().join(",")
+        }
+        Change::Subtract(less) => {
+            let now = current(config, name);
+            now.split(',').filter(|has| !less.split(',').any(|less| less == *has)).collect::<Vec<_>>().join(",")
+        }
+    };
+    match config.set(name, &value) {
+        Ok(()) => Ok(()),
+        Err(error) => refuse(format!("Invalid value {value} for configuration {name}: {error}")),
+    }
+}
+
+fn current(config: &TopicConfig, name: &str) -> String {
+    entries(config).find(|(entry, _)| *entry == name).map(|(_, value)| value).unwrap_or_default()
+}
+
+/// A new topic's settings, as its maker is told.
+pub(crate) fn created(config: &TopicConfig) -> Vec<CreatableTopicConfigs<'static>> {
+    let told = |entry: DescribeConfigsResourceResult<'static>| CreatableTopicConfigs {
+        name: entry.name,
+        value: entry.value,
+        read_only: entry.read_only,
+        config_source: entry.config_source,
+        ..Default::default()
+    };
+    topic_entries(config).map(told).collect()
+}
+
+/// What a response says about something that was done or refused.
+pub(crate) fn outcome(done: Result<(), Refused>) -> (i16, Option<Cow<'static, str>>) {
+    match done {
+        Ok(()) => (0, None),
+        Err(refused) => (refused.code, Some(refused.message.into())),
+    }
+}
+
+/// Answers DescribeConfigs.
+pub(crate) async fn describe_configs(
+    session: &Session,
+    request: DescribeConfigsRequest<'_>,
+    _version: i16,
+) -> Option<DescribeConfigsResponse<'static>> {
+    let results = request.resources.into_iter().map(|resource| {
+        let name = resource.resource_name.into_owned();
+        let allowed = check_allowed(session, Operation::DescribeConfigs, resource.resource_type, &name);
+        let entries = allowed.and_then(|()| match resource.resource_type {
+            TOPIC => topic_config(session.registry(), &name).map(|config| topic_entries(&config).collect()),
+            BROKER => broker_entries(session, &name),
+            other => Err(unsupported(other)),
+        });
+        let (entries, refused) = entries.map_or_else(|refused| (Vec::new(), Err(refused)), |entries| (entries, Ok(())));
+        let (error_code, error_message) = outcome(refused);
+        // None named, be it by null or by an empty list, is all.
+        let keys = resource.configuration_keys.unwrap_or_default();
+        let is_wanted = |name: &str| keys.is_empty() || keys.iter().any(|key| key == name);
+        let mut configs: Vec<_> = entries.into_iter().filter(|entry| is_wanted(&entry.name)).collect();
+        for entry in &mut configs {
+            if !request.include_synonyms {
+                entry.synonyms.clear();
+            }
+            if !request.include_documentation {
+                entry.documentation = None;
+            }
+        }
+        DescribeConfigsResult {
+            error_code,
+            error_message,
+            resource_type: resource.resource_type,
+            resource_name: name.into(),
+            configs,
+            ..Default::default()
+        }
+    });
+    Some(DescribeConfigsResponse { results: results.collect(), ..Default::default() })
+}
+
+/// Topics have permissions of their own; a broker's settings are the cluster's.
+fn check_allowed(session: &Session, operation: Operation, resource_type: i8, name: &str) -> Result<(), Refused> {
+    let resource = match resource_type {
+        TOPIC => Resource::topic(name),
+        _ => Resource::CLUSTER,
+    };
+    check(session, operation, &resource).map_err(denied)
+}
+
+fn unsupported(resource_type: i8) -> Refused {
+    Refused::new(error_code::INVALID_REQUEST, format!("Unsupported resource type {resource_type}"))
+}
+
+/// The settings that a topic has now.
+fn topic_config(registry: &Registry, name: &str) -> Result<Arc<TopicConfig>, Refused> {
+    let name =
+        TopicName::new(name).map_err(|error| Refused::new(error_code::INVALID_TOPIC_EXCEPTION, error.to_string()))?;
+    let entry = registry.home().meta.find(&name);
+    let unknown = || Refused::new(error_code::UNKNOWN_TOPIC_OR_PARTITION, format!("Topic {name} does not exist."));
+    entry.map(|entry| entry.config).ok_or_else(unknown)
+}
+
+fn topic_entries(config: &TopicConfig) -> impl Iterator<Item = DescribeConfigsResourceResult<'static>> {
+    let mut values: BTreeMap<_, _> = entries(config).collect();
+    let is_atomic = config.atomic_batches;
+    let settings =
+        defaults().filter(move |(name, _)| is_atomic || *name != ATOMIC_BATCHES).map(move |(name, default)| {
+            let value = values.remove(name).unwrap_or_else(|| default.clone());
+            let source = if value == default { DEFAULT } else { SET_FOR_THE_TOPIC };
+            let mut entry = entry(name, &value, source, kind(name));
+            if source != DEFAULT {
+                entry.synonyms.push(synonym(name, &default, DEFAULT));
+            }
+            entry
+        });
+    settings.chain(IDLE.iter().map(describe_idle))
+}
+
+fn describe_idle(idle: &Idle) -> DescribeConfigsResourceResult<'static> {
+    let mut entry = entry(idle.name, idle.value, DEFAULT, idle.kind);
+    entry.read_only = true;
+    entry.documentation = Some(format!("Has no effect here. {}", idle.why).into());
+    entry
+}
+
+fn entry(name: &'static str, value: &str, source: i8, kind: Kind) -> DescribeConfigsResourceResult<'static> {
+    DescribeConfigsResourceResult {
+        name: name.into(),
+        value: Some(value.to_owned().into()),
+        config_source: source,
+        config_type: kind as i8,
+        synonyms: vec![synonym(name, value, source)],
+        ..Default::default()
+    }
+}
+
+fn synonym(name: &'static str, value: &str, source: i8) -> DescribeConfigsSynonym<'static> {
+    DescribeConfigsSynonym { name: name.into(), value: Some(value.to_owned().into()), source, ..Default::default() }
+}
+
+/// What tools ask a broker for. It cannot be changed over the port.
+fn broker_entries(session: &Session, name: &str) -> Result<Vec<DescribeConfigsResourceResult<'static>>, Refused> {
+    let node = session.node_id().to_string();
+    // An empty name stands for the defaults of all brokers, of which none are kept.
+    if name.is_empty() {
+        return Ok(Vec::new());
+    }
+    if name != node {
+        let message = format!("Unexpected broker id, expected {node} or empty string, but received {name}");
+        return Err(Refused::new(error_code::INVALID_REQUEST, message));
+    }
+    let registry = session.registry();
+    let on_demand = &registry.policy().on_demand;
+    let is_auto = on_demand.is_some().to_string();
+    let defaults = on_demand.clone().unwrap_or_default();
+    let rows = [
+        ("node.id", node.clone(), Kind::Int),
+        ("broker.id", node, Kind::Int),
+        ("num.partitions", defaults.partitions.to_string(), Kind::Int),
+        ("default.replication.factor", "1".into(), Kind::Int),
+        ("min.insync.replicas", "1".into(), Kind::Int),
+        ("auto.create.topics.enable", is_auto, Kind::Boolean),
+        ("delete.topic.enable", "true".into(), Kind::Boolean),
+        ("message.max.bytes", defaults.max_message_bytes.to_string(), Kind::Int),
+        ("log.segment.bytes", defaults.segment_bytes.to_string(), Kind::Int),
+        ("log.dirs", registry.home().dir.display().to_string(), Kind::Text),
+    ];
+    let described = rows.into_iter().map(|(name, value, kind)| {
+        let mut entry = entry(name, &value, SET_AT_START, kind);
+        entry.read_only = true;
+        entry
+    });
+    Ok(described.collect())
+}
+
+/// Answers AlterConfigs: what a topic's settings are from now on; those that are not named get their defaults.
+pub(crate) async fn alter_configs(
+    session: &Session,
+    request: AlterConfigsRequest<'_>,
+    _version: i16,
+) -> Option<AlterConfigsResponse<'static>> {
+    let mut responses = Vec::with_capacity(request.resources.len());
+    for resource in request.resources {
+        let changes = resource.configs.into_iter().map(|config| {
+            let set = |value: Cow<'_, str>| Change::Set(value.into_owned());
+            Ok((config.name, config.value.map_or(Change::Reset, set)))
+        });
+        let place = (resource.resource_type, resource.resource_name.as_ref());
+        responses.push(alter(session, place, true, request.validate_only, changes.collect()).await);
+    }
+    Some(AlterConfigsResponse { responses, ..Default::default() })
+}
+
+/// Answers IncrementalAlterConfigs: single settings are changed, the others stay.
+pub(crate) async fn incremental_alter_configs(
+    session: &Session,
+    request: IncrementalAlterConfigsRequest<'_>,
+    _version: i16,
+) -> Option<IncrementalAlterConfigsResponse<'static>> {
+    let mut responses = Vec::with_capacity(request.resources.len());
+    for resource in request.resources {
+        let changes = resource.configs.into_iter().map(|config| {
+            let invalid = |what| Refused::new(error_code::INVALID_REQUEST, format!("{what} for {}", config.name));
+            let value = config.value.map(Cow::into_owned);
+            let value = || value.ok_or_else(|| invalid("Null value not supported"));
+            let change = match config.config_operation {
+                SET => Change::Set(value()?),
+                DELETE => Change::Reset,
+                APPEND => Change::Append(value()?),
+                SUBTRACT => Change::Subtract(value()?),
+                _ => return Err(invalid("Unknown operation")),
+            };
+            Ok((config.name, change))
+        });
+        let place = (resource.resource_type, resource.resource_name.as_ref());
+        responses.push(alter(session, place, false, request.validate_only, changes.collect()).await);
+    }
+    Some(IncrementalAlterConfigsResponse { responses, ..Default::default() })
+}
+
+/// Changes one thing's settings, or only says whether it could be done.
+async fn alter(
+    session: &Session,
+    (resource_type, resource_name): (i8, &str),
+    is_anew: bool,
+    is_trial: bool,
+    changes: Result<Vec<(Cow<'_, str>, Change)>, Refused>,
+) -> AlterConfigsResourceResponse<'static> {
+    let alter = || -> Result<(), Refused> {
+        check_allowed(session, Operation::AlterConfigs, resource_type, resource_name)?;
+        match resource_type {
+            TOPIC => {}
+            BROKER => {
+                let message = "A broker's settings are given when it is opened, and cannot be altered over the port.";
+                return Err(Refused::new(error_code::INVALID_REQUEST, message));
+            }
+            other => return Err(unsupported(other)),
+        }
+        let changes = changes?;
+        let after = |before: &TopicConfig| {
+            let TopicConfig { partitions, atomic_batches, .. } = *before;
+            let default = TopicConfig { partitions, atomic_batches, ..TopicConfig::default() };
+            let changes = changes.iter().map(|(name, change)| (name.as_ref(), change.clone()));
+            changed(if is_anew { &default } else { before }, changes)
+        };
+        let before = topic_config(session.registry(), resource_name)?;
+        after(&before)?;
+        if is_trial {
+            return Ok(());
+        }
+        // Somebody else may alter it meanwhile, so that the changes do not go together any more.
+        let mut refused = None;
+        session.topic(resource_name)?.alter(|config| match after(config) {
+            Ok(after) => (*config, refused) = (after, None),
+            Err(error) => refused = Some(error),
+        })?;
+        refused.map_or(Ok(()), Err)
+    };
+    let (error_code, error_message) = outcome(session.blocking(alter).await);
+    AlterConfigsResourceResponse {
+        error_code,
+        error_message,
+        resource_type,
+        resource_name: resource_name.to_owned().into(),
+        ..Default::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::Broker;
+    use crate::kafka::context::testing::run;
+    use crate::kafka::protocol::messages::configs::{
+        AlterConfigsResource, AlterableConfig, DescribeConfigsResource, IncrementalAlterConfigsResource,
+        IncrementalAlterableConfig,
+    };
+
+    fn described(session: &Session, resource_type: i8, name: &str) -> DescribeConfigsResult<'static> {
+        let resource_name = name.to_owned().into();
+        let resource = DescribeConfigsResource { resource_type, resource_name, ..Default::default() };
+        let request = DescribeConfigsRequest { resources: vec![resource], ..Default::default() };
+        run(describe_configs(session, request, 4)).expect("an answer").results.remove(0)
+    }
+
+    fn value(session: &Session, setting: &str) -> String {
+        let configs = described(session, TOPIC, "a").configs;
+        let entry = configs.into_iter().find(|entry| entry.name == setting).expect("it is described");
+        entry.value.expect("it has a value").into_owned()
+    }
+
+    fn session() -> Session {
+        let broker = Broker::in_memory().unwrap();
+        broker.topic("a").partitions(3).create().unwrap();
+        Session::for_test(&broker)
+    }
+
+    /// Sets everything anew.
+    fn anew(session: &Session, configs: &[(&'static str, &'static str)], validate_only: bool) -> i16 {
+        let config = |(name, value): &(&'static str, &'static str)| AlterableConfig {
+            name: (*name).into(),
+            value: Some((*value).into()),
+            ..Default::default()
+        };
+        let configs = configs.iter().map(config).collect();
+        let (resource_type, resource_name) = (TOPIC, "a".into());
+        let resource = AlterConfigsResource { resource_type, resource_name, configs, ..Default::default() };
+        let request = AlterConfigsRequest { resources: vec![resource], validate_only, ..Default::default() };
+        run(alter_configs(session, request, 2)).expect("an answer").responses[0].error_code
+    }
+
+    /// Changes one setting.
+    fn one(session: &Session, name: &'static str, config_operation: i8, value: Option<&'static str>) -> i16 {
+        let value = value.map(Into::into);
+        let config = IncrementalAlterableConfig { name: name.into(), config_operation, value, ..Default::default() };
+        let resource = IncrementalAlterConfigsResource {
+            resource_type: TOPIC,
+            resource_name: "a".into(),
+            configs: vec![config],
+            ..Default::default()
+        };
+        let request = IncrementalAlterConfigsRequest { resources: vec![resource], ..Default::default() };
+        run(incremental_alter_configs(session, request, 1)).expect("an answer").responses[0].error_code
+    }
+
+    #[test]
+    fn a_topic_s_settings_are_described_in_kafka_s_words() {
+        let session = session();
+        assert_eq!(value(&session, "retention.ms"), "-1");
+        assert_eq!(value(&session, "flush.messages"), LONG_MAX);
+        assert_eq!(value(&session, "cleanup.policy"), "delete");
+        assert_eq!(value(&session, "min.insync.replicas"), "1");
+        let names = described(&session, TOPIC, "a").configs;
+        assert!(names.iter().all(|entry| entry.name != "partitions" && entry.synonyms.is_empty()));
+        assert_eq!(described(&session, TOPIC, "b").error_code, error_code::UNKNOWN_TOPIC_OR_PARTITION);
+        assert_eq!(described(&session, TOPIC, "a/b").error_code, error_code::INVALID_TOPIC_EXCEPTION);
+        assert_eq!(described(&session, BROKER, "7").error_code, error_code::INVALID_REQUEST);
+        assert_eq!(described(&session, 99, "a").error_code, error_code::INVALID_REQUEST);
+        assert!(described(&session, BROKER, "0").configs.iter().any(|entry| entry.name == "num.partitions"));
+    }
+
+    #[test]
+    fn what_is_described_can_be_set_again_and_changes_nothing() {
+        let session = session();
+        assert_eq!(one(&session, "retention.bytes", SET, Some("1000000")), 0);
+        let before = session.topic("a").unwrap().config();
+        for entry in described(&session, TOPIC, "a").configs {
+            let (name, value) = (entry.name.into_owned(), entry.value.expect("it has a value").into_owned());
+            let after = changed(&before, [(name.as_str(), Change::Set(value))]).expect("it was described");
+            assert_eq!(after, *before, "{name}");
+        }
+    }
+
+    #[test]
+    fn optional_limits_are_described_always_and_stored_only_while_set() {
+        let session = session();
+        let is_stored = |name| session.topic("a").unwrap().config().entries().iter().any(|entry| entry.0 == name);
+        for name in OPTIONAL_LIMITS {
+            assert_eq!((value(&session, name), is_stored(name)), (LONG_MAX.into(), false), "{name}");
+            for (operation, off) in [(DELETE, None), (SET, Some(LONG_MAX))] {
+                assert_eq!(one(&session, name, SET, Some("5000")), 0);
+                assert_eq!((value(&session, name), is_stored(name)), ("5000".into(), true), "{name}");
+                assert_eq!(one(&session, name, operation, off), 0);
+                assert_eq!((value(&session, name), is_stored(name)), (LONG_MAX.into(), false), "{name}");
+            }
+        }
+    }
+
+    /// Tools that copy topics from one cluster to another send all that were changed there.
+    #[test]
+    fn a_topic_can_have_every_setting_that_kafka_4_3_has() {
+        let session = session();
+        let settings = [
+            "cleanup.policy=delete compression.gzip.level=-1 compression.lz4.level=9 compression.type=producer",
+            "compression.zstd.level=3 delete.retention.ms=86400000 file.delete.delay.ms=60000 flush.messages=1",
+            "flush.ms=1000 follower.replication.throttled.replicas= index.interval.bytes=4096",
+            "leader.replication.throttled.replicas= local.retention.bytes=-2 local.retention.ms=-2",
+            "max.compaction.lag.ms=9223372036854775807 max.message.bytes=1048588",
+            "message.timestamp.after.max.ms=3600000 message.timestamp.before.max.ms=9223372036854775807",
+            "message.timestamp.type=CreateTime min.cleanable.dirty.ratio=0.5 min.compaction.lag.ms=0",
+            "min.insync.replicas=1 preallocate=false remote.copy.disable=false remote.log.delete.on.disable=false",
+            "remote.storage.enable=false retention.bytes=-1 retention.ms=604800000 segment.bytes=1073741824",
+            "segment.index.bytes=10485760 segment.jitter.ms=0 segment.ms=604800000",
+            "unclean.leader.election.enable=false",
+        ];
+        for setting in settings.iter().flat_map(|line| line.split(' ')) {
+            let (name, value) = setting.split_once('=').expect("a name and a value");
+            assert_eq!(one(&session, name, SET, Some(value)), 0, "{setting}");
+        }
+    }
+
+    #[test]
+    fn altering_anew_resets_what_is_not_named_and_a_single_change_leaves_it() {
+        let session = session();
+        assert_eq!(anew(&session, &[("retention.ms", "1000"), ("cleanup.policy", "compact")], false), 0);
+        assert_eq!(one(&session, "retention.bytes", SET, Some("5")), 0);
+        assert_eq!((value(&session, "retention.ms"), value(&session, "retention.bytes")), ("1000".into(), "5".into()));
+        assert_eq!(one(&session, "cleanup.policy", APPEND, Some("delete")), 0);
+        assert_eq!(value(&session, "cleanup.policy"), "compact,delete");
+        assert_eq!(one(&session, "cleanup.policy", SUBTRACT, Some("compact")), 0);
+        assert_eq!(value(&session, "cleanup.policy"), "delete");
+        assert_eq!(one(&session, "retention.bytes", DELETE, None), 0);
+        assert_eq!(value(&session, "retention.bytes"), "-1");
+        assert_eq!(anew(&session, &[], true), 0);
+        assert_eq!(value(&session, "retention.ms"), "1000", "a trial changes nothing");
+        assert_eq!(anew(&session, &[], false), 0);
+        assert_eq!(value(&session, "retention.ms"), "-1");
+        assert_eq!(session.topic("a").unwrap().config().partitions, 3);
+    }
+
+    #[test]
+    fn a_change_that_makes_no_sense_is_refused_and_changes_nothing() {
+        let session = session();
+        let before = session.topic("a").unwrap().config();
+        assert_eq!(one(&session, "retention.ms", SET, Some("soon")), error_code::INVALID_CONFIG);
+        assert_eq!(one(&session, "retention.ms", APPEND, Some("1")), error_code::INVALID_CONFIG);
+        assert_eq!(one(&session, "retention.ms", SET, None), error_code::INVALID_REQUEST);
+        assert_eq!(one(&session, "retention.ms", 9, Some("1")), error_code::INVALID_REQUEST);
+        assert_eq!(one(&session, "remote.storage.enable", SET, Some("true")), error_code::INVALID_CONFIG);
+        assert_eq!(one(&session, "unclean.leader.election.enable", SET, Some("maybe")), error_code::INVALID_CONFIG);
+        assert_eq!(anew(&session, &[("retention.ms", "1"), ("banana", "1")], false), error_code::INVALID_CONFIG);
+        assert_eq!(session.topic("a").unwrap().config(), before);
+    }
+
+    #[test]
+    fn segment_bytes_and_max_message_bytes_do_not_change_each_other() {
+        let default = TopicConfig::default();
+        let set = |settings: &[(&'static str, &str)]| {
+            let settings = settings.iter().map(|(name, value)| (*name, Change::Set((*value).into())));
+            changed(&default, settings).map(|config| (config.segment_bytes, config.max_message_bytes))
+        };
+        assert_eq!(set(&[("segment.bytes", "1000000")]), Ok((1_000_000, 1 << 20)));
+        assert_eq!(set(&[("segment.bytes", "1024")]), Ok((SEGMENT_BYTES_MIN, 1 << 20)));
+        assert_eq!(set(&[("max.message.bytes", "100000000")]), Ok((64 << 20, 100_000_000)));
+        assert_eq!(
+            set(&[("max.message.bytes", "4294967295")]).expect_err("too large").code,
+            error_code::INVALID_CONFIG
+        );
+    }
+}

@@ -1,0 +1,503 @@
+//! Requests that are refused because a test wants it, or because they are another node's to answer: nothing is done, and
+//! each API says so in its own place.
+//!
+//! Where a request names topics, those that a fault concerns are taken out of it; the others are served as ever.
+
+use std::borrow::Cow;
+
+use crate::common::types::{TopicId, TopicName};
+
+use super::metadata;
+use crate::kafka::context::Session;
+use crate::kafka::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
+use crate::kafka::protocol::messages::consumer_groups::{
+    ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, DescribedGroup as DescribedConsumerGroup,
+};
+use crate::kafka::protocol::messages::fetch::{
+    FetchPartition, FetchRequest, FetchResponse, FetchableTopicResponse, PartitionData,
+};
+use crate::kafka::protocol::messages::group_admin::{
+    DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse,
+    DescribedGroup,
+};
+use crate::kafka::protocol::messages::group_offsets::{
+    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitResponse, OffsetCommitResponsePartition,
+    OffsetCommitResponseTopic, OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest, OffsetFetchResponse,
+    OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponseTopic,
+};
+use crate::kafka::protocol::messages::groups::{
+    ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, Coordinator, FindCoordinatorRequest,
+    FindCoordinatorResponse, HeartbeatRequest, HeartbeatResponse, JoinGroupRequest, JoinGroupResponse,
+    LeaveGroupRequest, LeaveGroupResponse, SyncGroupRequest, SyncGroupResponse,
+};
+use crate::kafka::protocol::messages::metadata::{
+    MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseTopic,
+};
+use crate::kafka::protocol::messages::offsets::{
+    ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse,
+    ListOffsetsTopicResponse,
+};
+use crate::kafka::protocol::messages::produce::{
+    PartitionProduceData, PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceResponse,
+};
+use crate::kafka::protocol::messages::producers::{InitProducerIdRequest, InitProducerIdResponse};
+use crate::kafka::protocol::messages::topics::{CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse};
+use crate::kafka::protocol::messages::transactions::{
+    AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnPartitionResult, AddPartitionsToTxnRequest,
+    AddPartitionsToTxnResponse, AddPartitionsToTxnResult, AddPartitionsToTxnTopic, AddPartitionsToTxnTopicResult,
+    EndTxnRequest, EndTxnResponse, TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitResponse,
+    TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
+};
+use crate::kafka::protocol::wire::Message;
+
+/// Which topics a fault concerns.
+#[derive(Debug)]
+pub(crate) enum Concerned<'a> {
+    All,
+    /// A topic that there is not has no id.
+    One {
+        name: &'a str,
+        id: Option<TopicId>,
+    },
+}
+
+impl<'a> Concerned<'a> {
+    pub(crate) fn new(session: &Session, topic: Option<&'a str>) -> Self {
+        let Some(name) = topic else { return Self::All };
+        let known = TopicName::new_for_users(name).ok();
+        let entry = known.and_then(|known| session.registry().home().meta.find(&known));
+        Self::One { name, id: entry.map(|entry| entry.id) }
+    }
+
+    /// Whether a topic is meant, by its name or its id.
+    fn has(&self, name: &str, id: [u8; 16]) -> bool {
+        match self {
+            Self::All => true,
+            Self::One { name: one, id: known } => {
+                name == *one || (name.is_empty() && *known == Some(TopicId(u128::from_be_bytes(id))))
+            }
+        }
+    }
+}
+
+/// A request that can be refused.
+pub(crate) trait Refuse<'a>: Message<'a> {
+    type Response: Message<'static>;
+    /// Whether it says for which topics it is.
+    const NAMES_TOPICS: bool = false;
+
+    /// Says outright what it only implies.
+    fn spell_out(&mut self, _: &Session) {}
+
+    /// The topics that it names, by name or by id.
+    fn topics(&self) -> Vec<(&str, [u8; 16])> {
+        Vec::new()
+    }
+
+    /// Whether a fault concerns it.
+    fn is_concerned(&self, concerned: &Concerned<'_>) -> bool {
+        matches!(concerned, Concerned::All) || self.topics().into_iter().any(|(name, id)| concerned.has(name, id))
+    }
+
+    /// Takes out what a fault concerns, and gives the answer to that.
+    fn refuse(&mut self, concerned: &Concerned<'_>, error_code: i16) -> Self::Response;
+
+    /// Whether there is something left to be served.
+    fn has_rest(&self) -> bool {
+        !self.topics().is_empty()
+    }
+
+    /// Puts what was refused behind what was served.
+    fn join(_served: &mut Self::Response, _refused: Self::Response) {}
+
+    /// Whether the client waits for an answer.
+    fn wants_answer(&self) -> bool {
+        true
+    }
+}
+
+/// Those that are refused as a whole, and say it at the top of the answer.
+macro_rules! refused_as_a_whole {
+    ($($request:ident => $response:ident { $($field:ident: $value:expr)? };)*) => {$(
+        impl<'a> Refuse<'a> for $request<'a> {
+            type Response = $response<'static>;
+
+            fn refuse(&mut self, _: &Concerned<'_>, error_code: i16) -> Self::Response {
+                $response { error_code, $($field: $value,)? ..Default::default() }
+            }
+        }
+    )*};
+}
+
+refused_as_a_whole! {
+    ApiVersionsRequest => ApiVersionsResponse {};
+    JoinGroupRequest => JoinGroupResponse {};
+    SyncGroupRequest => SyncGroupResponse {};
+    HeartbeatRequest => HeartbeatResponse {};
+    LeaveGroupRequest => LeaveGroupResponse {};
+    ConsumerGroupHeartbeatRequest => ConsumerGroupHeartbeatResponse {};
+    OffsetDeleteRequest => OffsetDeleteResponse {};
+    InitProducerIdRequest => InitProducerIdResponse { producer_epoch: -1 };
+    AddOffsetsToTxnRequest => AddOffsetsToTxnResponse {};
+    EndTxnRequest => EndTxnResponse {};
+}
+
+impl<'a> Refuse<'a> for ProduceRequest<'a> {
+    type Response = ProduceResponse<'static>;
+    const NAMES_TOPICS: bool = true;
+
+    fn topics(&self) -> Vec<(&str, [u8; 16])> {
+        self.topic_data.iter().map(|topic| (&*topic.name, topic.topic_id)).collect()
+    }
+
+    fn refuse(&mut self, concerned: &Concerned<'_>, error_code: i16) -> Self::Response {
+        let refused = self.topic_data.extract_if(.., |topic| concerned.has(&topic.name, topic.topic_id));
+        let partition = |data: &PartitionProduceData<'_>| PartitionProduceResponse {
+            index: data.index,
+            error_code,
+            base_offset: -1,
+            ..Default::default()
+        };
+        let responses = refused.map(|topic| TopicProduceResponse {
+            name: owned(topic.name),
+            topic_id: topic.topic_id,
+            partition_responses: topic.partition_data.iter().map(partition).collect(),
+            ..Default::default()
+        });
+        ProduceResponse { responses: responses.collect(), ..Default::default() }
+    }
+
+    fn join(served: &mut Self::Response, refused: Self::Response) {
+        served.responses.extend(refused.responses);
+    }
+
+    fn wants_answer(&self) -> bool {
+        self.acks != 0
+    }
+}
+
+impl<'a> Refuse<'a> for FetchRequest<'a> {
+    type Response = FetchResponse<'static>;
+    const NAMES_TOPICS: bool = true;
+
+    fn topics(&self) -> Vec<(&str, [u8; 16])> {
+        self.topics.iter().map(|topic| (&*topic.topic, topic.topic_id)).collect()
+    }
+
+    fn refuse(&mut self, concerned: &Concerned<'_>, error_code: i16) -> Self::Response {
+        // An error is not kept waiting.
+        self.max_wait_ms = 0;
+        let refused = self.topics.extract_if(.., |topic| concerned.has(&topic.topic, topic.topic_id));
+        let partition = |asked: &FetchPartition<'_>| PartitionData {
+            partition_index: asked.partition,
+            error_code,
+            high_watermark: -1,
+            ..Default::default()
+        };
+        let responses = refused.map(|topic| FetchableTopicResponse {
+            topic: owned(topic.topic),
+            topic_id: topic.topic_id,
+            partitions: topic.partitions.iter().map(partition).collect(),
+            ..Default::default()
+        });
+        FetchResponse { responses: responses.collect(), ..Default::default() }
+    }
+
+    fn join(served: &mut Self::Response, refused: Self::Response) {
+        served.responses.extend(refused.responses);
+    }
+}
+
+impl<'a> Refuse<'a> for ListOffsetsRequest<'a> {
+    type Response = ListOffsetsResponse<'static>;
+    const NAMES_TOPICS: bool = true;
+
+    fn topics(&self) -> Vec<(&str, [u8; 16])> {
+        self.topics.iter().map(|topic| (&*topic.name, [0; 16])).collect()
+    }
+
+    fn refuse(&mut self, concerned: &Concerned<'_>, error_code: i16) -> Self::Response {
+        let refused = self.topics.extract_if(.., |topic| concerned.has(&topic.name, [0; 16]));
+        let partition = |asked: &ListOffsetsPartition<'_>| ListOffsetsPartitionResponse {
+            partition_index: asked.partition_index,
+            error_code,
+            ..Default::default()
+        };
+        let topics = refused.map(|topic| ListOffsetsTopicResponse {
+            name: owned(topic.name),
+            partitions: topic.partitions.iter().map(partition).collect(),
+            ..Default::default()
+        });
+        ListOffsetsResponse { topics: topics.collect(), ..Default::default() }
+    }
+
+    fn join(served: &mut Self::Response, refused: Self::Response) {
+        served.topics.extend(refused.topics);
+    }
+}
+
+impl<'a> Refuse<'a> for MetadataRequest<'a> {
+    type Response = MetadataResponse<'static>;
+    const NAMES_TOPICS: bool = true;
+
+    /// There is an error for each topic, so all are to be named.
+    fn spell_out(&mut self, session: &Session) {
+        if self.topics.is_none() {
+            let named = |name: TopicName| MetadataRequestTopic {
+                name: Some(Cow::Owned(name.to_string())),
+                ..Default::default()
+            };
+            self.topics = Some(metadata::listed(session).into_iter().map(|(name, _)| named(name)).collect());
+            self.allow_auto_topic_creation = false;
+        }
+    }
+
+    fn topics(&self) -> Vec<(&str, [u8; 16])> {
+        let topics = self.topics.iter().flatten();
+        topics.map(|topic| (topic.name.as_deref().unwrap_or_default(), topic.topic_id)).collect()
+    }
+
+    fn refuse(&mut self, concerned: &Concerned<'_>, error_code: i16) -> Self::Response {
+        let is_refused = |topic: &mut MetadataRequestTopic<'_>| {
+            concerned.has(topic.name.as_deref().unwrap_or_default(), topic.topic_id)
+        };
+        let refused = self.topics.iter_mut().flat_map(|topics| topics.extract_if(.., is_refused));
+        let topics = refused.map(|topic| MetadataResponseTopic {
+            error_code,
+            // Older versions have no null.
+            name: Some(owned(topic.name.unwrap_or_default())),
+            topic_id: topic.topic_id,
+            ..Default::default()
+        });
+        MetadataResponse { topics: topics.collect(), ..Default::default() }
+    }
+
+    /// Who the brokers are is said in any case.
+    fn has_rest(&self) -> bool {
+        true
+    }
+
+    fn join(served: &mut Self::Response, refused: Self::Response) {
+        served.topics.extend(refused.topics);
+    }
+}
+
+impl<'a> Refuse<'a> for CreateTopicsRequest<'a> {
+    type Response = CreateTopicsResponse<'static>;
+    const NAMES_TOPICS: bool = true;
+
+    fn topics(&self) -> Vec<(&str, [u8; 16])> {
+        self.topics.iter().map(|topic| (&*topic.name, [0; 16])).collect()
+    }
+
+    fn refuse(&mut self, concerned: &Concerned<'_>, error_code: i16) -> Self::Response {
+        let refused = self.topics.extract_if(.., |topic| concerned.has(&topic.name, [0; 16]));
+        let topics = refused.map(|topic| CreatableTopicResult {
+            name: owned(topic.name),
+            error_code,
+            configs: Some(Vec::new()),
+            ..Default::default()
+        });
+        CreateTopicsResponse { topics: topics.collect(), ..Default::default() }
+    }
+
+    fn join(served: &mut Self::Response, refused: Self::Response) {
+        served.topics.extend(refused.topics);
+    }
+}
+
+impl<'a> Refuse<'a> for OffsetCommitRequest<'a> {
+    type Response = OffsetCommitResponse<'static>;
+    const NAMES_TOPICS: bool = true;
+
+    fn topics(&self) -> Vec<(&str, [u8; 16])> {
+        self.topics.iter().map(|topic| (&*topic.name, topic.topic_id)).collect()
+    }
+
+    fn refuse(&mut self, concerned: &Concerned<'_>, error_code: i16) -> Self::Response {
+        let refused = self.topics.extract_if(.., |topic| concerned.has(&topic.name, topic.topic_id));
+        let partition = |commit: &OffsetCommitRequestPartition<'_>| OffsetCommitResponsePartition {
+            partition_index: commit.partition_index,
+            error_code,
+            ..Default::default()
+        };
+        let topics = refused.map(|topic| OffsetCommitResponseTopic {
+            name: owned(topic.name),
+            topic_id: topic.topic_id,
+            partitions: topic.partitions.iter().map(partition).collect(),
+            ..Default::default()
+        });
+        OffsetCommitResponse { topics: topics.collect(), ..Default::default() }
+    }
+
+    fn join(served: &mut Self::Response, refused: Self::Response) {
+        served.topics.extend(refused.topics);
+    }
+}
+
+/// Refused as a whole, in as many places as there are over the versions.
+impl<'a> Refuse<'a> for OffsetFetchRequest<'a> {
+    type Response = OffsetFetchResponse<'static>;
+
+    fn refuse(&mut self, _: &Concerned<'_>, error_code: i16) -> Self::Response {
+        let partition = |partition_index: &i32| OffsetFetchResponsePartition {
+            partition_index: *partition_index,
+            committed_offset: -1,
+            error_code,
+            ..Default::default()
+        };
+        let topics = self.topics.take().into_iter().flatten().map(|topic| OffsetFetchResponseTopic {
+            name: owned(topic.name),
+            partitions: topic.partition_indexes.iter().map(partition).collect(),
+            ..Default::default()
+        });
+        let groups = self.groups.drain(..).map(|group| OffsetFetchResponseGroup {
+            group_id: owned(group.group_id),
+            error_code,
+            ..Default::default()
+        });
+        OffsetFetchResponse { topics: topics.collect(), error_code, groups: groups.collect(), ..Default::default() }
+    }
+}
+
+/// Refused as a whole, in as many places as there are over the versions.
+impl<'a> Refuse<'a> for FindCoordinatorRequest<'a> {
+    type Response = FindCoordinatorResponse<'static>;
+
+    fn refuse(&mut self, _: &Concerned<'_>, error_code: i16) -> Self::Response {
+        let coordinators = self.coordinator_keys.drain(..).map(|key| Coordinator {
+            key: owned(key),
+            node_id: -1,
+            port: -1,
+            error_code,
+            ..Default::default()
+        });
+        let coordinators = coordinators.collect();
+        FindCoordinatorResponse { error_code, node_id: -1, port: -1, coordinators, ..Default::default() }
+    }
+}
+
+/// Refused as a whole: its partitions are added all or none.
+impl<'a> Refuse<'a> for AddPartitionsToTxnRequest<'a> {
+    type Response = AddPartitionsToTxnResponse<'static>;
+
+    fn refuse(&mut self, _: &Concerned<'_>, error_code: i16) -> Self::Response {
+        let partition = |partition_index: &i32| AddPartitionsToTxnPartitionResult {
+            partition_index: *partition_index,
+            partition_error_code: error_code,
+            ..Default::default()
+        };
+        let topic = |topic: AddPartitionsToTxnTopic<'_>| AddPartitionsToTxnTopicResult {
+            name: owned(topic.name),
+            results_by_partition: topic.partitions.iter().map(partition).collect(),
+            ..Default::default()
+        };
+        let transactions = self.transactions.drain(..).map(|transaction| AddPartitionsToTxnResult {
+            transactional_id: owned(transaction.transactional_id),
+            topic_results: transaction.topics.into_iter().map(topic).collect(),
+            ..Default::default()
+        });
+        AddPartitionsToTxnResponse {
+            results_by_transaction: transactions.collect(),
+            results_by_topic_v3_and_below: self.v3_and_below_topics.drain(..).map(topic).collect(),
+            ..Default::default()
+        }
+    }
+}
+
+/// Refused as a whole.
+impl<'a> Refuse<'a> for TxnOffsetCommitRequest<'a> {
+    type Response = TxnOffsetCommitResponse<'static>;
+
+    fn refuse(&mut self, _: &Concerned<'_>, error_code: i16) -> Self::Response {
+        let partition = |commit: &TxnOffsetCommitRequestPartition<'_>| TxnOffsetCommitResponsePartition {
+            partition_index: commit.partition_index,
+            error_code,
+            ..Default::default()
+        };
+        let topics = self.topics.drain(..).map(|topic| TxnOffsetCommitResponseTopic {
+            name: owned(topic.name),
+            partitions: topic.partitions.iter().map(partition).collect(),
+            ..Default::default()
+        });
+        TxnOffsetCommitResponse { topics: topics.collect(), ..Default::default() }
+    }
+}
+
+impl<'a> Refuse<'a> for DescribeGroupsRequest<'a> {
+    type Response = DescribeGroupsResponse<'static>;
+
+    fn refuse(&mut self, _: &Concerned<'_>, error_code: i16) -> Self::Response {
+        let group = |group| DescribedGroup { error_code, group_id: owned(group), ..Default::default() };
+        DescribeGroupsResponse { groups: self.groups.drain(..).map(group).collect(), ..Default::default() }
+    }
+}
+
+impl<'a> Refuse<'a> for ConsumerGroupDescribeRequest<'a> {
+    type Response = ConsumerGroupDescribeResponse<'static>;
+
+    fn refuse(&mut self, _: &Concerned<'_>, error_code: i16) -> Self::Response {
+        let group = |group| DescribedConsumerGroup { error_code, group_id: owned(group), ..Default::default() };
+        ConsumerGroupDescribeResponse { groups: self.group_ids.drain(..).map(group).collect(), ..Default::default() }
+    }
+}
+
+impl<'a> Refuse<'a> for DeleteGroupsRequest<'a> {
+    type Response = DeleteGroupsResponse<'static>;
+
+    fn refuse(&mut self, _: &Concerned<'_>, error_code: i16) -> Self::Response {
+        let group = |group| DeletableGroupResult { error_code, group_id: owned(group), ..Default::default() };
+        DeleteGroupsResponse { results: self.groups_names.drain(..).map(group).collect(), ..Default::default() }
+    }
+}
+
+fn owned(name: Cow<'_, str>) -> Cow<'static, str> {
+    Cow::Owned(name.into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kafka::protocol::messages::arbitrary::{Entropy, Sample};
+    use crate::kafka::protocol::messages::header::response_frame;
+
+    /// Whether a client can read the code in each version that is served.
+    fn check<'a, R: Refuse<'a> + Sample<'a>>(bytes: &'a [u8]) {
+        for version in R::VERSIONS {
+            let frame = |code| {
+                let mut request = R::sample(&mut Entropy::new(bytes), version);
+                response_frame(0, &request.refuse(&Concerned::All, code), version).to_vec()
+            };
+            assert_ne!(frame(6), frame(0), "API {} version {version} loses the code", R::KEY);
+        }
+    }
+
+    #[test]
+    fn an_error_has_its_place_in_each_version_of_each_api() {
+        // Of everything there is one.
+        let bytes = &[1; 4096];
+        check::<ProduceRequest<'_>>(bytes);
+        check::<FetchRequest<'_>>(bytes);
+        check::<ListOffsetsRequest<'_>>(bytes);
+        check::<MetadataRequest<'_>>(bytes);
+        check::<OffsetCommitRequest<'_>>(bytes);
+        check::<OffsetFetchRequest<'_>>(bytes);
+        check::<FindCoordinatorRequest<'_>>(bytes);
+        check::<JoinGroupRequest<'_>>(bytes);
+        check::<HeartbeatRequest<'_>>(bytes);
+        check::<LeaveGroupRequest<'_>>(bytes);
+        check::<SyncGroupRequest<'_>>(bytes);
+        check::<ApiVersionsRequest<'_>>(bytes);
+        check::<CreateTopicsRequest<'_>>(bytes);
+        check::<InitProducerIdRequest<'_>>(bytes);
+        check::<AddPartitionsToTxnRequest<'_>>(bytes);
+        check::<AddOffsetsToTxnRequest<'_>>(bytes);
+        check::<EndTxnRequest<'_>>(bytes);
+        check::<TxnOffsetCommitRequest<'_>>(bytes);
+        check::<ConsumerGroupHeartbeatRequest<'_>>(bytes);
+        check::<ConsumerGroupDescribeRequest<'_>>(bytes);
+        check::<DescribeGroupsRequest<'_>>(bytes);
+        check::<DeleteGroupsRequest<'_>>(bytes);
+        check::<OffsetDeleteRequest<'_>>(bytes);
+    }
+}

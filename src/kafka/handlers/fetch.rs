@@ -1,0 +1,383 @@
+//! Fetch: slices of the log, lent to the socket.
+//!
+//! A request that finds too little waits for news of its partitions, and then reads on where it was. It is answered as
+//! soon as it has enough, something is wrong, or its time is up. Nothing is copied: a response holds the segments that
+//! its batches lie in.
+//!
+//! There are no fetch sessions: who asks for one is given session 0, which is none, and says all partitions each time.
+
+use std::borrow::Cow;
+use std::collections::{BTreeSet, HashSet};
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use crate::batch::Compression;
+use crate::broker::auth::quota::{Measure, Meter};
+use crate::broker::auth::resource::Operation;
+use crate::broker::group::topic_metadata::TopicIdPartition;
+use crate::broker::partition::Partition;
+use crate::broker::topic::handle::Topic;
+use crate::common::error::Result;
+use crate::common::types::Offset;
+use crate::kafka::context::Session;
+use crate::kafka::protocol::error_code;
+use crate::kafka::protocol::messages::fetch::{
+    AbortedTransaction, FetchPartition, FetchRequest, FetchResponse, FetchTopic, FetchableTopicResponse, PartitionData,
+};
+use crate::kafka::protocol::wire::{Lender, Records};
+use crate::kafka::resolve::{VISIBILITY, check_leader, topic_of};
+use crate::kafka::txn::coordinator::Transactions;
+use crate::log::cursor::Committed;
+use crate::log::{Cursor, Fetched};
+use crate::ring::{Notify, Waiting, arm_all};
+
+/// How many batches a response has at most: what is known of each takes memory for as long as a client does not read.
+const BATCHES_MAX: usize = 1 << 14;
+/// The first version whose clients know zstd.
+const ZSTD_FROM: i16 = 10;
+
+/// Reads batches, or waits for some.
+pub(crate) async fn fetch(
+    session: &Session,
+    request: FetchRequest<'_>,
+    version: i16,
+) -> Option<FetchResponse<'static>> {
+    let refusal = match () {
+        // Only brokers have ids, and no other broker reads here (CVE-2018-1288).
+        () if request.replica_id.max(request.replica_state.replica_id) >= 0 => {
+            Some(error_code::CLUSTER_AUTHORIZATION_FAILED)
+        }
+        () if request.session_id != 0 => Some(error_code::FETCH_SESSION_ID_NOT_FOUND),
+        () => None,
+    };
+    let mut room = Room {
+        bytes: 0,
+        batches: 0,
+        bytes_max: usize::try_from(request.max_bytes).unwrap_or(0).min(session.limits().fetch_bytes),
+        bytes_min: usize::try_from(request.min_bytes).unwrap_or(0),
+    };
+    let is_committed = request.isolation_level == 1;
+    let transactions = is_committed.then(|| Transactions::of(session.broker()));
+    let settled = match &transactions {
+        Some(transactions) if !transactions.are_settled(session.clock().now()) => {
+            let settled = session.blocking(|| Transactions::settle(session.broker())).await;
+            settled.map_err(|error| error_code::code(&error))
+        }
+        _ => Ok(()),
+    };
+    let refusal = refusal.or(settled.err());
+    let mut reader =
+        Reader { transactions: transactions.clone(), knows_zstd: version >= ZSTD_FROM, named: HashSet::new() };
+    let mut topics: Vec<_> = request.topics.into_iter().map(|topic| Asked::new(session, topic, &mut reader)).collect();
+    if topics.iter().any(|topic| !topic.meter.left_as_seen().is_zero()) {
+        // As in Kafka: nothing, and when to come back.
+        topics.iter().for_each(|topic| session.throttle(topic.meter.left_as_seen()));
+        return Some(FetchResponse::default());
+    }
+    if refusal.is_none() {
+        let wait = Duration::from_millis(request.max_wait_ms.try_into().unwrap_or(0)).min(session.limits().wait);
+        // The next fetch gives up what is late by then.
+        let book = transactions.as_ref().and_then(|transactions| transactions.book().ok().flatten());
+        let patience = book.and_then(|book| book.patience(session.clock().now()));
+        let wait = patience.map_or(wait, |patience| wait.min(patience.max(PATIENCE_MIN)));
+        read(session, &mut topics, &mut room, wait).await;
+        // A segment is open while somebody has it, and the next request mostly goes on in the same one: to open, map and
+        // fault it in again would cost a third of the whole answer.
+        let lenders = topics.iter().flat_map(Asked::open).filter_map(|open| open.lender.clone());
+        session.keep(lenders.collect::<Vec<_>>());
+        for topic in &mut topics {
+            let bytes = topic.open().map(|open| open.records.len()).sum();
+            session.charge(&mut topic.meter, bytes);
+        }
+    }
+    let responses = match refusal {
+        // Versions before 7 have no place for it but here.
+        Some(code) if version < 7 => topics.into_iter().map(|topic| topic.refuse(code)).collect(),
+        Some(_) => Vec::new(),
+        None => topics.into_iter().map(|topic| topic.answer(is_committed)).collect(),
+    };
+    Some(FetchResponse { error_code: refusal.unwrap_or(0), responses, ..Default::default() })
+}
+
+/// For so long nobody looks after transactions that are late, so that one that cannot end has nobody ask in a circle.
+const PATIENCE_MIN: Duration = Duration::from_secs(1);
+
+/// Reads until there is enough, or the time is up.
+async fn read(session: &Session, topics: &mut [Asked], room: &mut Room, wait: Duration) {
+    if read_on(topics, room) || wait.is_zero() {
+        return;
+    }
+    let partitions: Vec<_> = topics.iter().flat_map(Asked::open).map(|place| Arc::clone(&place.partition)).collect();
+    let mut waiting: Vec<Waiting<&Notify>> =
+        partitions.iter().map(|partition| Waiting::new(partition.news(VISIBILITY))).collect();
+    let enough = poll_fn(|cx| {
+        arm_all(&mut waiting, cx.waker());
+        if read_on(topics, room) { Poll::Ready(()) } else { Poll::Pending }
+    });
+    // Otherwise what there is by then.
+    let _ = session.timeout(wait, enough).await;
+}
+
+/// Takes what has come since; whether there is no reason to wait any longer.
+fn read_on(topics: &mut [Asked], room: &mut Room) -> bool {
+    let (mut is_wrong, mut is_open) = (false, false);
+    for place in topics.iter_mut().flat_map(|topic| &mut topic.places) {
+        match place {
+            Place::Open(open) => {
+                open.read_on(room);
+                is_wrong |= open.error.is_some();
+                is_open |= !open.is_full;
+            }
+            Place::Refused { .. } => is_wrong = true,
+        }
+    }
+    is_wrong || !is_open || room.bytes >= room.bytes_min.min(room.bytes_max) || room.batches >= BATCHES_MAX
+}
+
+/// Who asks.
+struct Reader {
+    /// For readers of committed records.
+    transactions: Option<Arc<Transactions>>,
+    knows_zstd: bool,
+    /// The partitions that were named already. Each costs more than it takes on the wire, so it is read once.
+    named: HashSet<TopicIdPartition>,
+}
+
+/// What a response may hold, and holds.
+struct Room {
+    bytes: usize,
+    batches: usize,
+    bytes_max: usize,
+    bytes_min: usize,
+}
+
+/// A topic that was asked for.
+struct Asked {
+    name: String,
+    id: [u8; 16],
+    meter: Meter,
+    places: Vec<Place>,
+}
+
+/// One of its partitions.
+enum Place {
+    Open(Box<Open>),
+    Refused { index: i32, code: i16 },
+}
+
+/// A partition that is read.
+struct Open {
+    index: i32,
+    topic: Topic,
+    partition: Arc<Partition>,
+    cursor: Cursor,
+    records: Records,
+    /// Whose slices were lent last.
+    lender: Option<Arc<Committed>>,
+    bytes_max: usize,
+    /// No more is to be read for this response.
+    is_full: bool,
+    /// For readers of committed records. There may be none yet when the reader begins to wait.
+    transactions: Option<Arc<Transactions>>,
+    knows_zstd: bool,
+    high_watermark: Offset,
+    /// The end of what this reader may see.
+    stable_end: Offset,
+    /// The transactions that were aborted among what was read: first offset and producer id of each.
+    aborted: BTreeSet<(Offset, i64)>,
+    /// The producer id and base offset of the transactional batches that were lent last.
+    transactional: BTreeSet<(i64, Offset)>,
+    /// Kafka's code.
+    error: Option<i16>,
+}
+
+impl Asked {
+    fn new(session: &Session, asked: FetchTopic<'_>, reader: &mut Reader) -> Self {
+        let topic = topic_of(session, Operation::Read, &asked.topic, asked.topic_id);
+        let mut meter = session.meter(Measure::Fetch, topic.as_ref().ok().map(Topic::name));
+        // Clients know this code for what they may not read, and tell their users.
+        let allowed = meter.left().map_err(|_| error_code::TOPIC_AUTHORIZATION_FAILED);
+        let topic = topic.and_then(|topic| allowed.map(|_| topic));
+        let place = |partition: FetchPartition<'_>| {
+            let index = partition.partition;
+            let opened =
+                topic.as_ref().map_err(|code| *code).and_then(|topic| Open::new(session, topic, &partition, reader));
+            opened.map_or_else(|code| Place::Refused { index, code }, |open| Place::Open(Box::new(open)))
+        };
+        Self {
+            name: asked.topic.into_owned(),
+            id: asked.topic_id,
+            meter,
+            places: asked.partitions.into_iter().map(place).collect(),
+        }
+    }
+
+    fn open(&self) -> impl Iterator<Item = &Open> {
+        self.places.iter().filter_map(|place| match place {
+            Place::Open(open) => Some(&**open),
+            Place::Refused { .. } => None,
+        })
+    }
+
+    fn answer(self, is_committed: bool) -> FetchableTopicResponse<'static> {
+        self.respond(|place| match place {
+            Place::Open(open) => open.answer(is_committed),
+            Place::Refused { index, code } => refused(index, code),
+        })
+    }
+
+    fn refuse(self, code: i16) -> FetchableTopicResponse<'static> {
+        self.respond(|place| match place {
+            Place::Open(open) => refused(open.index, code),
+            Place::Refused { index, .. } => refused(index, code),
+        })
+    }
+
+    fn respond(self, answer: impl FnMut(Place) -> PartitionData<'static>) -> FetchableTopicResponse<'static> {
+        let partitions = self.places.into_iter().map(answer).collect();
+        FetchableTopicResponse { topic: Cow::Owned(self.name), topic_id: self.id, partitions, ..Default::default() }
+    }
+}
+
+fn refused(partition_index: i32, error_code: i16) -> PartitionData<'static> {
+    let error_code = error_code::for_fetch(error_code);
+    PartitionData { partition_index, error_code, high_watermark: -1, ..Default::default() }
+}
+
+impl Open {
+    fn new(session: &Session, topic: &Topic, asked: &FetchPartition<'_>, reader: &mut Reader) -> Result<Self, i16> {
+        let partition = topic.partition(asked.partition.cast_unsigned()).map_err(|error| error_code::code(&error))?;
+        if !reader.named.insert(partition.log().place()) {
+            return Err(error_code::INVALID_REQUEST);
+        }
+        check_leader(session, topic, asked.partition, asked.current_leader_epoch)?;
+        let offset = Offset::try_from(asked.fetch_offset).map_err(|_| error_code::OFFSET_OUT_OF_RANGE)?;
+        let is_deleted = offset < partition.log().start();
+        let offset = if is_deleted { partition.transactions().skip_released(offset) } else { offset };
+        Ok(Self {
+            index: asked.partition,
+            topic: topic.clone(),
+            partition: Arc::clone(partition),
+            cursor: Cursor::new(Arc::clone(partition.log()), offset),
+            records: Records::default(),
+            lender: None,
+            bytes_max: usize::try_from(asked.partition_max_bytes).unwrap_or(0),
+            is_full: false,
+            transactions: reader.transactions.clone(),
+            knows_zstd: reader.knows_zstd,
+            high_watermark: 0,
+            stable_end: 0,
+            aborted: BTreeSet::new(),
+            transactional: BTreeSet::new(),
+            error: None,
+        })
+    }
+
+    /// Lends the batches that have come since, as far as there is room: whole ones, and the very first whatever its
+    /// size, or its reader would never get past it.
+    fn read_on(&mut self, room: &mut Room) {
+        if let Err(error) = self.topic.check_open() {
+            self.error = Some(error_code::code(&error));
+            return;
+        }
+        self.high_watermark = self.partition.log().visible_end(VISIBILITY);
+        let book = match self.transactions.as_ref().map_or(Ok(None), |transactions| transactions.book()) {
+            Ok(book) => book,
+            Err(error) => {
+                self.error = self.records.is_empty().then(|| error_code::code(&error));
+                self.is_full = true;
+                return;
+            }
+        };
+        let (place, from) = (self.partition.log().place(), self.cursor.position());
+        self.stable_end = book.as_ref().map_or(self.high_watermark, |book| book.stable_end(place, self.high_watermark));
+        self.lend_all(room);
+        // Of the same book: another may have heard less by now.
+        let lent = std::mem::take(&mut self.transactional);
+        if let Some(book) = book.filter(|_| !lent.is_empty()) {
+            // A client hides a producer's batches from the first offset until it meets the abort marker. Once compaction
+            // has removed the aborted batches it may remove the marker too, and the client would hide later commits.
+            let aborted = book.aborted(place, from..self.cursor.position()).into_iter();
+            let with_data = aborted
+                .filter(|(its, id)| lent.range((*id, its.start)..(*id, its.end.max(its.start))).next().is_some());
+            self.aborted.extend(with_data.map(|(its, id)| (its.start, id)));
+        }
+    }
+
+    fn lend_all(&mut self, room: &mut Room) {
+        while !self.is_full {
+            let fetched = self.cursor.next(self.stable_end);
+            let skipped = self.cursor.take_skipped();
+            self.partition.count_skipped(skipped.iter().map(|damage| damage.to - damage.from).sum());
+            let fetched = fetched.map_err(|error| error_code::code(&error)).and_then(|fetched| match fetched {
+                Some(fetched) if !self.knows_zstd && is_zstd(&fetched) => Err(error_code::UNSUPPORTED_COMPRESSION_TYPE),
+                fetched => Ok(fetched),
+            });
+            match fetched {
+                Ok(Some(fetched)) => {
+                    let len = fetched.len();
+                    let fits = self.records.len() + len <= self.bytes_max
+                        && room.bytes + len <= room.bytes_max
+                        && room.batches < BATCHES_MAX;
+                    self.is_full = !fits;
+                    if fits || room.bytes == 0 {
+                        (room.bytes, room.batches) = (room.bytes + len, room.batches + 1);
+                        self.lend(&fetched);
+                    }
+                }
+                Ok(None) => return,
+                // What was read is given first; the next request says it again.
+                Err(_) if !self.records.is_empty() => self.is_full = true,
+                Err(error) => {
+                    self.error = Some(error);
+                    return;
+                }
+            }
+        }
+    }
+
+    fn lend(&mut self, fetched: &Fetched) {
+        self.partition.count_read(fetched.len());
+        if self.transactions.is_some()
+            && let Ok(batch) = fetched.batch()
+            && batch.header().is_transactional()
+            && !batch.header().is_control()
+        {
+            self.transactional.insert((batch.header().producer_id, fetched.base_offset()));
+        }
+        let known = self.lender.as_ref().and_then(|lender| fetched.range_in(lender).map(|at| (Arc::clone(lender), at)));
+        let (lender, at) = known.unwrap_or_else(|| {
+            let lender = Arc::new(fetched.committed());
+            let at = fetched.range_in(&lender).expect("it was committed when it was fetched");
+            (lender, at)
+        });
+        self.records.push_range(Arc::clone(&lender) as Lender, at);
+        self.lender = Some(lender);
+    }
+
+    fn answer(self, is_committed: bool) -> PartitionData<'static> {
+        if let Some(code) = self.error {
+            return refused(self.index, code);
+        }
+        let aborted = self.aborted.into_iter().map(|(first, producer_id)| AbortedTransaction {
+            producer_id,
+            first_offset: first.cast_signed(),
+            ..Default::default()
+        });
+        PartitionData {
+            partition_index: self.index,
+            high_watermark: self.high_watermark.cast_signed(),
+            last_stable_offset: self.stable_end.cast_signed(),
+            log_start_offset: self.partition.log().start().cast_signed(),
+            aborted_transactions: is_committed.then(|| aborted.collect()),
+            records: self.records,
+            ..Default::default()
+        }
+    }
+}
+
+fn is_zstd(fetched: &Fetched) -> bool {
+    fetched.batch().is_ok_and(|batch| batch.header().compression() == Compression::Zstd)
+}

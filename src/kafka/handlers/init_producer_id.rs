@@ -1,0 +1,71 @@
+//! InitProducerId: who an idempotent producer is.
+
+use std::time::Duration;
+
+use crate::broker::auth::resource::{Operation, Resource, ResourceKind};
+use crate::kafka::context::Session;
+use crate::kafka::protocol::error_code;
+use crate::kafka::protocol::messages::producers::{InitProducerIdRequest, InitProducerIdResponse};
+use crate::kafka::txn::coordinator::{Transactions, failed};
+use crate::kafka::txn::metadata::Claim;
+
+/// The longest that a transaction may take. Kafka's `transaction.max.timeout.ms`.
+const TRANSACTION_TIMEOUT_MAX: Duration = Duration::from_secs(15 * 60);
+
+/// Gives a producer an id that no other has or had; a transactional one the id of its name, and an epoch that no other
+/// has or had.
+pub(crate) async fn init_producer_id(
+    session: &Session,
+    request: InitProducerIdRequest<'_>,
+    version: i16,
+) -> Option<InitProducerIdResponse<'static>> {
+    let refused = |error_code| Some(InitProducerIdResponse { error_code, producer_epoch: -1, ..Default::default() });
+    // One that was there before says both, a new one neither.
+    if (request.producer_id < 0) != (request.producer_epoch < 0) {
+        return refused(error_code::INVALID_REQUEST);
+    }
+    if let Some(name) = &request.transactional_id {
+        if !session.coordinates() {
+            return refused(error_code::NOT_COORDINATOR);
+        }
+        if name.is_empty() {
+            return refused(error_code::INVALID_REQUEST);
+        }
+        if !session.caller().may(Operation::Write, &Resource::transactional_id(&**name)) {
+            return refused(error_code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED);
+        }
+        let timeout = Duration::from_millis(u64::try_from(request.transaction_timeout_ms).unwrap_or(0));
+        if timeout.is_zero() || timeout > TRANSACTION_TIMEOUT_MAX {
+            return refused(error_code::INVALID_TRANSACTION_TIMEOUT);
+        }
+        let claim = Claim { name, id: request.producer_id, epoch: request.producer_epoch };
+        let begun = session.blocking(|| {
+            let book = Transactions::open(session.broker()).map_err(failed)?;
+            book.begin(session.broker(), claim, timeout).map_err(|code| book.refuse(code))
+        });
+        return match begun.await {
+            Ok((producer_id, producer_epoch)) => {
+                Some(InitProducerIdResponse { producer_id, producer_epoch, ..Default::default() })
+            }
+            // Clients before version 4 do not know the newer word for it.
+            Err(error_code::PRODUCER_FENCED) if version < 4 => refused(error_code::INVALID_PRODUCER_EPOCH),
+            Err(code) => refused(code),
+        };
+    }
+    // Whoever may write somewhere needs the id for that.
+    if !session.caller().may(Operation::IdempotentWrite, &Resource::CLUSTER)
+        && !session.caller().may_with_any(Operation::Write, ResourceKind::Topic)
+    {
+        return refused(error_code::CLUSTER_AUTHORIZATION_FAILED);
+    }
+    // No node of a cluster gives an id before it has one itself.
+    if session.node_id() < 0 {
+        return refused(error_code::COORDINATOR_LOAD_IN_PROGRESS);
+    }
+    let ids = &session.registry().home().producer_ids;
+    match session.blocking(|| ids.unnamed()).await {
+        Ok(producer_id) => Some(InitProducerIdResponse { producer_id, producer_epoch: 0, ..Default::default() }),
+        // As in Kafka when it has no block of ids: every client retries this code.
+        Err(_) => refused(error_code::COORDINATOR_LOAD_IN_PROGRESS),
+    }
+}

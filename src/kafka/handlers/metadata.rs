@@ -1,0 +1,441 @@
+//! ApiVersions, Metadata and what else clients ask first: who is there, and what there is.
+//!
+//! The list of topics says everything: none is opened to be told of.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::topic::metadata::Entry;
+use crate::common::error::Error;
+use crate::common::types::{TopicId, TopicName};
+
+use super::APIS;
+use crate::kafka::authorize::operations;
+use crate::kafka::cluster_view::Leadership;
+use crate::kafka::context::Session;
+use crate::kafka::protocol::error_code;
+use crate::kafka::protocol::messages::api_versions::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
+use crate::kafka::protocol::messages::header::response_frame;
+use crate::kafka::protocol::messages::metadata::{
+    Cursor, DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse, DescribeTopicPartitionsRequest,
+    DescribeTopicPartitionsResponse, DescribeTopicPartitionsResponsePartition, DescribeTopicPartitionsResponseTopic,
+    MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseBroker, MetadataResponsePartition,
+    MetadataResponseTopic,
+};
+use crate::kafka::protocol::wire::Pieces;
+
+/// Partitions in one answer to DescribeTopicPartitions. Kafka's `max.request.partition.size.limit`.
+const PARTITIONS_MAX: i32 = 2000;
+
+/// What is served here.
+pub(crate) async fn api_versions(
+    _: &Session,
+    _: ApiVersionsRequest<'_>,
+    _version: i16,
+) -> Option<ApiVersionsResponse<'static>> {
+    Some(ApiVersionsResponse { api_keys: api_keys(), ..Default::default() })
+}
+
+/// The answer to a version of ApiVersions that is not served: in version 0, which everybody can read. The client asks
+/// again in one that is.
+pub(crate) fn unknown_api_versions(correlation_id: i32) -> Pieces {
+    let error_code = error_code::UNSUPPORTED_VERSION;
+    let response = ApiVersionsResponse { error_code, api_keys: api_keys(), ..Default::default() };
+    response_frame(correlation_id, &response, 0)
+}
+
+fn api_keys() -> Vec<ApiVersion<'static>> {
+    let told = APIS.iter().map(|api| ApiVersion {
+        api_key: api.key,
+        min_version: api.min_version,
+        max_version: api.max_version,
+        ..Default::default()
+    });
+    told.collect()
+}
+
+/// Topics and who leads them. A topic that is not there is made, if the client wants it
+/// and the broker was opened with `create_topics_on_demand`.
+pub(crate) async fn metadata(
+    session: &Session,
+    request: MetadataRequest<'_>,
+    version: i16,
+) -> Option<MetadataResponse<'static>> {
+    let topics = match request.topics {
+        Some(asked) if version > 0 || !asked.is_empty() => {
+            // Where nobody could decide on it, whoever asks for other topics would be kept waiting.
+            let may_create = request.allow_auto_topic_creation && session.coordinator().is_some();
+            // It may make topics.
+            session.blocking(|| asked_for(session, asked, may_create)).await
+        }
+        _ => listed(session).into_iter().map(|(name, entry)| found(session, &name, &entry)).collect(),
+    };
+    let is_asked = request.include_topic_authorized_operations;
+    let topics = topics.into_iter().map(|topic| MetadataResponseTopic {
+        topic_authorized_operations: of_topic(session, is_asked, topic.error_code, topic.name.as_deref()),
+        ..topic
+    });
+    let brokers = session.nodes().into_iter().map(|node| MetadataResponseBroker {
+        node_id: node.id,
+        host: Cow::Owned(node.host),
+        port: i32::from(node.port),
+        ..Default::default()
+    });
+    Some(MetadataResponse {
+        brokers: brokers.collect(),
+        cluster_id: Some(Cow::Owned(session.cluster_id().into_owned())),
+        controller_id: session.coordinator().unwrap_or(-1),
+        topics: topics.collect(),
+        cluster_authorized_operations: operations(
+            session,
+            request.include_cluster_authorized_operations,
+            &Resource::CLUSTER,
+        ),
+        ..Default::default()
+    })
+}
+
+/// What the client may do with a topic that it was told of.
+fn of_topic(session: &Session, is_asked: bool, error_code: i16, name: Option<&str>) -> i32 {
+    let name = name.filter(|_| error_code == 0);
+    operations(session, is_asked && name.is_some(), &Resource::topic(name.unwrap_or_default()))
+}
+
+/// All topics that the client may describe, but for the broker's own.
+pub(crate) fn listed(session: &Session) -> Vec<(TopicName, Entry)> {
+    let mut topics = session.registry().home().meta.topics();
+    topics.retain(|(name, _)| !name.is_internal() && may_describe(session, name.as_str()));
+    topics
+}
+
+/// The names that the client may know of, by topic.
+pub(crate) fn names(session: &Session) -> BTreeMap<TopicId, String> {
+    let mut names = session.registry().names_with_ids();
+    names.retain(|(name, _)| may_describe(session, name.as_str()));
+    names.into_iter().map(|(name, id)| (id, name.to_string())).collect()
+}
+
+pub(crate) fn may_describe(session: &Session, name: &str) -> bool {
+    session.caller().may(Operation::Describe, &Resource::topic(name))
+}
+
+/// The topics of a request, each told of once, however often it was asked for.
+fn asked_for(
+    session: &Session,
+    asked: Vec<MetadataRequestTopic<'_>>,
+    may_create: bool,
+) -> Vec<MetadataResponseTopic<'static>> {
+    let mut told = BTreeSet::new();
+    let mut topics = Vec::new();
+    for topic in asked {
+        let id = TopicId(u128::from_be_bytes(topic.topic_id));
+        let name = match topic.name {
+            Some(name) => name,
+            None => match session.name_of(id) {
+                Ok(name) if may_describe(session, name.as_str()) => Cow::Owned(name.to_string()),
+                found => {
+                    // Ids are no secret, names are.
+                    let denied = found.map(|_| error_code::TOPIC_AUTHORIZATION_FAILED);
+                    let error_code = denied.unwrap_or(error_code::UNKNOWN_TOPIC_ID);
+                    topics.push(MetadataResponseTopic { error_code, topic_id: topic.topic_id, ..nameless() });
+                    continue;
+                }
+            },
+        };
+        if told.insert(name.to_string()) {
+            topics.push(find(session, &name, may_create));
+        }
+    }
+    topics
+}
+
+fn find(session: &Session, name: &str, may_create: bool) -> MetadataResponseTopic<'static> {
+    let refused =
+        |error_code| MetadataResponseTopic { error_code, name: Some(Cow::Owned(name.into())), ..Default::default() };
+    // Before anybody looks whether it is there.
+    if !may_describe(session, name) {
+        return refused(error_code::TOPIC_AUTHORIZATION_FAILED);
+    }
+    let meta = &session.registry().home().meta;
+    let entry = TopicName::new_for_users(name).map_err(Error::from).and_then(|valid| {
+        if let Some(entry) = meta.find(&valid) {
+            return Ok((valid, entry));
+        }
+        if may_create {
+            session.registry().topic_on_demand(session.caller(), name)?;
+        }
+        let entry = meta.find(&valid).ok_or_else(|| Error::UnknownTopic { topic: name.into() })?;
+        Ok((valid, entry))
+    });
+    match entry {
+        Ok((name, entry)) => found(session, &name, &entry),
+        Err(Error::Denied { .. }) => refused(error_code::TOPIC_AUTHORIZATION_FAILED),
+        Err(error) => refused(error_code::code(&error)),
+    }
+}
+
+fn nameless() -> MetadataResponseTopic<'static> {
+    MetadataResponseTopic { name: None, ..Default::default() }
+}
+
+fn found(session: &Session, name: &TopicName, entry: &Entry) -> MetadataResponseTopic<'static> {
+    let partitions = partition_indices(entry).map(|partition_index| {
+        let place = (entry.id, partition_index.cast_unsigned());
+        let Leadership { leader, epoch, replicas, in_sync } = session.leaders().tell(place, session.client_id());
+        MetadataResponsePartition {
+            error_code: if leader.is_some() { error_code::NONE } else { error_code::LEADER_NOT_AVAILABLE },
+            partition_index,
+            leader_id: leader.unwrap_or(-1),
+            leader_epoch: epoch,
+            isr_nodes: in_sync,
+            replica_nodes: replicas,
+            ..Default::default()
+        }
+    });
+    MetadataResponseTopic {
+        name: Some(Cow::Owned(name.to_string())),
+        topic_id: entry.id.0.to_be_bytes(),
+        partitions: partitions.collect(),
+        ..Default::default()
+    }
+}
+
+fn partition_indices(entry: &Entry) -> std::ops::Range<i32> {
+    0..i32::try_from(entry.config.partitions).expect("a topic has at most 10,000 partitions")
+}
+
+/// The nodes, as admin tools ask for them.
+pub(crate) async fn describe_cluster(
+    session: &Session,
+    request: DescribeClusterRequest<'_>,
+    _version: i16,
+) -> Option<DescribeClusterResponse<'static>> {
+    const BROKERS: i8 = 1;
+    const CONTROLLERS: i8 = 2;
+    let refusal = match request.endpoint_type {
+        BROKERS => None,
+        CONTROLLERS => Some((error_code::MISMATCHED_ENDPOINT_TYPE, "this is a broker; ask for brokers")),
+        _ => Some((error_code::UNSUPPORTED_ENDPOINT_TYPE, "there are brokers, and nothing else")),
+    };
+    if let Some((error_code, message)) = refusal {
+        let error_message = Some(Cow::Borrowed(message));
+        return Some(DescribeClusterResponse { error_code, error_message, ..Default::default() });
+    }
+    let brokers = session.nodes().into_iter().map(|node| DescribeClusterBroker {
+        broker_id: node.id,
+        host: Cow::Owned(node.host),
+        port: i32::from(node.port),
+        // Each stands for itself; Kafka has no other place for names.
+        rack: node.name.map(Cow::Owned),
+        ..Default::default()
+    });
+    let is_wanted = request.include_cluster_authorized_operations;
+    Some(DescribeClusterResponse {
+        endpoint_type: BROKERS,
+        cluster_id: Cow::Owned(session.cluster_id().into_owned()),
+        controller_id: session.coordinator().unwrap_or(-1),
+        brokers: brokers.collect(),
+        cluster_authorized_operations: operations(session, is_wanted, &Resource::CLUSTER),
+        ..Default::default()
+    })
+}
+
+/// Partitions page by page, in the order of the topics' names. No topics asked for are all topics.
+pub(crate) async fn describe_topic_partitions(
+    session: &Session,
+    request: DescribeTopicPartitionsRequest<'_>,
+    _version: i16,
+) -> Option<DescribeTopicPartitionsResponse<'static>> {
+    let mut left = request.response_partition_limit.clamp(1, PARTITIONS_MAX);
+    let mut names: BTreeSet<Cow<'_, str>> = request.topics.into_iter().map(|topic| topic.name).collect();
+    if names.is_empty() {
+        names = listed(session).into_iter().map(|(name, _)| Cow::Owned(name.to_string())).collect();
+    }
+    let (from_topic, from_partition) =
+        request.cursor.map_or_else(Default::default, |cursor| (cursor.topic_name, cursor.partition_index));
+    let mut response = DescribeTopicPartitionsResponse::default();
+    for name in names.range(from_topic.clone()..) {
+        let from = if *name == from_topic { from_partition.max(0) } else { 0 };
+        if left == 0 {
+            let topic_name = Cow::Owned(name.to_string());
+            response.next_cursor = Some(Cursor { topic_name, partition_index: from, ..Default::default() });
+            break;
+        }
+        let topic = find(session, name, false);
+        let all = topic.partitions.len();
+        let partitions = topic.partitions.into_iter().skip(from as usize).take(left as usize);
+        let partitions: Vec<_> = partitions.map(described).collect();
+        let next = from + partitions.len() as i32; // a topic has at most 10,000
+        left -= partitions.len() as i32;
+        response.topics.push(DescribeTopicPartitionsResponseTopic {
+            topic_authorized_operations: of_topic(session, true, topic.error_code, topic.name.as_deref()),
+            error_code: topic.error_code,
+            name: topic.name,
+            topic_id: topic.topic_id,
+            partitions,
+            ..Default::default()
+        });
+        if (next as usize) < all {
+            let topic_name = Cow::Owned(name.to_string());
+            response.next_cursor = Some(Cursor { topic_name, partition_index: next, ..Default::default() });
+            break;
+        }
+    }
+    Some(response)
+}
+
+fn described(partition: MetadataResponsePartition<'static>) -> DescribeTopicPartitionsResponsePartition<'static> {
+    DescribeTopicPartitionsResponsePartition {
+        error_code: partition.error_code,
+        partition_index: partition.partition_index,
+        leader_id: partition.leader_id,
+        leader_epoch: partition.leader_epoch,
+        replica_nodes: partition.replica_nodes,
+        isr_nodes: partition.isr_nodes,
+        // Java's admin client fails on null.
+        eligible_leader_replicas: Some(Vec::new()),
+        last_known_elr: Some(Vec::new()),
+        ..Default::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::Broker;
+    use crate::common::config::{Start, TopicConfig};
+    use crate::kafka::context::testing::run;
+    use crate::kafka::protocol::messages::metadata::TopicRequest;
+    use crate::platform::fs::Simulated;
+
+    fn broker(topics: &[(&str, u32)]) -> Broker {
+        let broker = Broker::in_memory().unwrap();
+        for (name, partitions) in topics {
+            broker.topic(name).partitions(*partitions).segment_bytes(64 << 10).create().unwrap();
+        }
+        broker
+    }
+
+    fn named(name: &str) -> MetadataRequestTopic<'_> {
+        MetadataRequestTopic { name: Some(name.into()), ..Default::default() }
+    }
+
+    fn ask(broker: &Broker, topics: Option<Vec<MetadataRequestTopic<'_>>>, version: i16) -> MetadataResponse<'static> {
+        let request = MetadataRequest { topics, ..Default::default() };
+        run(metadata(&Session::for_test(broker), request, version)).unwrap()
+    }
+
+    fn names(response: &MetadataResponse<'_>) -> Vec<String> {
+        response.topics.iter().map(|topic| topic.name.as_deref().unwrap_or_default().into()).collect()
+    }
+
+    #[test]
+    fn no_topics_are_all_in_version_0_and_none_later() {
+        let broker = broker(&[("a", 1), ("b", 1)]);
+        // Makes the broker a topic of its own, which is nobody's business.
+        broker.consumer("g", Start::Earliest).topics(["a"]).build().unwrap();
+        assert!(broker.topics().len() > 2);
+        assert_eq!(names(&ask(&broker, Some(Vec::new()), 0)), ["a", "b"]);
+        assert_eq!(names(&ask(&broker, Some(Vec::new()), 1)), [""; 0]);
+        assert_eq!(names(&ask(&broker, None, 13)), ["a", "b"]);
+    }
+
+    #[test]
+    fn a_topic_is_told_of_once_however_often_it_is_asked_for() {
+        let broker = broker(&[("wide", 100)]);
+        let id = MetadataRequestTopic {
+            topic_id: broker.topic("wide").open().unwrap().id().0.to_be_bytes(),
+            name: None,
+            ..Default::default()
+        };
+        let response = ask(&broker, Some(vec![named("wide"), id.clone(), named("wide"), id]), 13);
+        assert_eq!(names(&response), ["wide"]);
+        let partitions = &response.topics[0].partitions;
+        assert!((0..100).eq(partitions.iter().map(|partition| partition.partition_index)));
+        assert!(partitions.iter().all(|partition| partition.leader_id == response.brokers[0].node_id));
+    }
+
+    #[test]
+    fn what_is_not_there_is_told_by_name_and_by_id_and_not_made() {
+        let broker = broker(&[]);
+        let unknown = MetadataRequestTopic { topic_id: [7; 16], name: None, ..Default::default() };
+        let response = ask(&broker, Some(vec![named("orders"), named("or/ders"), named("__own"), unknown]), 12);
+        let told: Vec<_> = response.topics.iter().map(|topic| (topic.error_code, topic.name.as_deref())).collect();
+        assert_eq!(told, [(3, Some("orders")), (17, Some("or/ders")), (17, Some("__own")), (100, None)]);
+        assert_eq!(response.topics[3].topic_id, [7; 16]);
+        assert!(broker.topics().is_empty());
+    }
+
+    #[test]
+    fn a_topic_made_on_demand_is_there_with_the_first_answer() {
+        let builder = Broker::builder().fs(Simulated::memory()).data_dir("/data").min_free_bytes(0);
+        let config = TopicConfig { partitions: 3, ..TopicConfig::default() };
+        let broker = builder.create_topics_on_demand(config).open().unwrap();
+        let response = ask(&broker, Some(vec![named("orders"), named("or/ders")]), 4);
+        assert_eq!((response.topics[0].error_code, response.topics[0].partitions.len()), (0, 3));
+        assert_eq!(response.topics[1].error_code, 17);
+        assert_eq!(broker.topics().len(), 1);
+    }
+
+    #[test]
+    fn pages_of_partitions_are_all_of_them_in_order() {
+        let topics = [("a", 5), ("b", 1), ("c", 7), ("d", 2)];
+        let broker = broker(&topics);
+        let all = topics.iter().flat_map(|(name, count)| (0..*count as i32).map(|index| (name.to_string(), index)));
+        let all: Vec<_> = all.collect();
+        for limit in 1..=16 {
+            let (mut told, mut cursor) = (Vec::new(), None);
+            loop {
+                let asked =
+                    ["d", "a", "c", "b", "a"].map(|name| TopicRequest { name: name.into(), ..Default::default() });
+                let request = DescribeTopicPartitionsRequest {
+                    // None are all.
+                    topics: if limit % 2 == 0 { asked.into() } else { Vec::new() },
+                    response_partition_limit: limit,
+                    cursor,
+                    ..Default::default()
+                };
+                let page = run(describe_topic_partitions(&Session::for_test(&broker), request, 0)).unwrap();
+                let before = told.len();
+                for topic in &page.topics {
+                    let name = topic.name.as_deref().unwrap();
+                    told.extend(topic.partitions.iter().map(|partition| (name.to_string(), partition.partition_index)));
+                    // Java's admin client fails on null.
+                    assert!(topic.partitions.iter().all(|partition| partition.eligible_leader_replicas.is_some()));
+                }
+                assert!((1..=limit as usize).contains(&(told.len() - before)), "a page of {}", told.len() - before);
+                cursor = page.next_cursor;
+                if cursor.is_none() {
+                    break;
+                }
+            }
+            assert_eq!(told, all, "{limit} a page");
+        }
+    }
+
+    #[test]
+    fn the_cluster_is_this_node_and_it_has_no_separate_controller() {
+        let session = Session::for_test(&broker(&[]));
+        let ask = |endpoint_type| {
+            let request = DescribeClusterRequest { endpoint_type, ..Default::default() };
+            run(describe_cluster(&session, request, 1)).unwrap()
+        };
+        let cluster = ask(1);
+        assert_eq!((cluster.error_code, cluster.brokers.len(), &*cluster.brokers[0].host), (0, 1, "127.0.0.1"));
+        assert_eq!(cluster.cluster_id, session.cluster_id());
+        assert_eq!((ask(2).error_code, ask(3).error_code), (114, 115));
+    }
+
+    /// Debian's kcat fails on any tagged field, and every client on an API that is told of twice.
+    #[test]
+    fn api_versions_is_the_table_and_nothing_else() {
+        let session = Session::for_test(&broker(&[]));
+        let response = run(api_versions(&session, ApiVersionsRequest::default(), 4)).unwrap();
+        let keys: BTreeSet<i16> = response.api_keys.iter().map(|api| api.api_key).collect();
+        assert_eq!((keys.len(), response.api_keys.len()), (APIS.len(), APIS.len()));
+        assert!(response.api_keys.iter().all(|api| api.min_version <= api.max_version));
+        let bare = ApiVersionsResponse { api_keys: response.api_keys.clone(), ..Default::default() };
+        assert_eq!(response, bare);
+    }
+}

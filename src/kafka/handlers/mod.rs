@@ -1,0 +1,184 @@
+//! Kafka's protocol: requests in, responses out, no sockets.
+//!
+//! To serve another API: write `async fn name(session: &Session, request: NameRequest<'_>, version: i16) ->
+//! Option<NameResponse<'static>>` in the file of its family, and give it a line in the table below. That is all:
+//! ApiVersions tells clients what the table says.
+
+pub(super) mod produce;
+pub(super) mod fetch;
+pub(super) mod list_offsets;
+pub(super) mod metadata;
+pub(super) mod configs;
+pub(super) mod unregister_broker;
+pub(super) mod topics;
+pub(super) mod classic_group;
+pub(super) mod offset_commit;
+pub(super) mod group_admin;
+pub(super) mod consumer_group;
+pub(super) mod init_producer_id;
+pub(super) mod transactions;
+pub(crate) mod sasl;
+pub(super) mod scram_credentials;
+pub(crate) mod acls;
+pub(crate) mod quotas;
+pub(super) mod error_response;
+pub(super) mod not_coordinator;
+
+use std::future::Future;
+
+use crate::kafka::context::Session;
+use crate::kafka::protocol::messages::header::{RequestHeader, read_request, response_frame};
+use crate::kafka::protocol::wire::{Message, Pieces, Reader, WireError};
+
+/// An API that is served, and what clients are told of it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Api {
+    key: i16,
+    /// As told; a version below those that are served closes the connection.
+    min_version: i16,
+    max_version: i16,
+}
+
+/// Makes the table of APIs and the way to their handlers. A line is `key, versions => handler;`, and ends with `told
+/// from N;` where clients need to hear of versions that nobody uses.
+macro_rules! apis {
+    ($($key:literal, $first:literal..=$last:literal => $family:ident::$handler:ident $(told from $told:literal)?;)*) => {
+        const APIS: &[Api] = &[$(Api {
+            key: $key,
+            min_version: { let _first = $first; $(let _first = $told;)? _first },
+            max_version: $last,
+        }),*];
+
+        /// Answers a request. `None`: nobody waits for an answer.
+        ///
+        /// # Errors
+        /// The connection is to be closed: there is no such API here, not in this version, or the body is none.
+        pub(crate) async fn answer<'a>(
+            session: &'a Session,
+            header: &RequestHeader<'_>,
+            body: &mut Reader<'a>,
+        ) -> Result<Option<Pieces>, WireError> {
+            match (header.api_key, header.api_version) {
+                $(($key, $first..=$last) => {
+                    call::<$key, _, _, _>(session, header, body, $family::$handler).await
+                })*
+                (API_VERSIONS, _) => Ok(Some(metadata::unknown_api_versions(header.correlation_id))),
+                (_, version) => Err(WireError::Version { version }),
+            }
+        }
+    };
+}
+
+// One line an API, below its family's heading, in the order of the keys.
+apis! {
+    // ── produce ──
+    0, 3..=13 => produce::produce told from 0;
+
+    // ── fetch ──
+    1, 4..=18 => fetch::fetch;
+
+    // ── offsets ──
+    2, 1..=11 => list_offsets::list_offsets;
+    21, 0..=2 => list_offsets::delete_records;
+    23, 2..=4 => list_offsets::offset_for_leader_epoch;
+
+    // ── metadata ──
+    3, 0..=13 => metadata::metadata;
+    18, 0..=4 => metadata::api_versions;
+    60, 0..=2 => metadata::describe_cluster;
+    75, 0..=0 => metadata::describe_topic_partitions;
+
+    // ── members ──
+    64, 0..=0 => unregister_broker::unregister_broker;
+
+    // ── topics ──
+    19, 2..=7 => topics::create_topics;
+    20, 1..=6 => topics::delete_topics;
+    37, 0..=3 => topics::create_partitions;
+
+    // ── configs ──
+    32, 1..=4 => configs::describe_configs;
+    33, 0..=2 => configs::alter_configs;
+    44, 0..=1 => configs::incremental_alter_configs;
+
+    // ── groups ──
+    8, 2..=10 => offset_commit::offset_commit;
+    9, 1..=10 => offset_commit::offset_fetch;
+    10, 0..=6 => classic_group::find_coordinator;
+    11, 0..=9 => classic_group::join_group;
+    12, 0..=4 => classic_group::heartbeat;
+    13, 0..=5 => classic_group::leave_group;
+    14, 0..=5 => classic_group::sync_group;
+    47, 0..=0 => offset_commit::offset_delete;
+    68, 0..=1 => consumer_group::consumer_group_heartbeat;
+
+    // ── group_admin ──
+    15, 0..=6 => group_admin::describe_groups;
+    16, 0..=5 => group_admin::list_groups;
+    42, 0..=2 => group_admin::delete_groups;
+    69, 0..=1 => consumer_group::consumer_group_describe;
+
+    // ── producer_ids ──
+    22, 0..=5 => init_producer_id::init_producer_id;
+
+    // ── transactions ──
+    24, 0..=5 => transactions::add_partitions_to_txn;
+    25, 0..=4 => transactions::add_offsets_to_txn;
+    26, 0..=5 => transactions::end_txn;
+    28, 0..=5 => transactions::txn_offset_commit;
+
+    // ── sasl ──
+    17, 0..=1 => sasl::sasl_handshake;
+    36, 0..=2 => sasl::sasl_authenticate;
+
+    // ── users ──
+    50, 0..=0 => scram_credentials::describe_user_scram_credentials;
+    51, 0..=0 => scram_credentials::alter_user_scram_credentials;
+
+    // ── acls ──
+    29, 1..=3 => acls::describe_acls;
+    30, 1..=3 => acls::create_acls;
+    31, 1..=3 => acls::delete_acls;
+
+    // ── quotas ──
+    48, 0..=1 => quotas::describe_client_quotas;
+    49, 0..=1 => quotas::alter_client_quotas;
+}
+
+/// The APIs that clients are told of, with their versions.
+#[cfg(fuzzing)]
+pub(crate) fn served() -> Vec<(i16, std::ops::RangeInclusive<i16>)> {
+    APIS.iter().map(|api| (api.key, api.min_version..=api.max_version)).collect()
+}
+
+/// What waits for news, and changes nothing: without its client it may as well not be answered.
+pub(crate) const FETCH: i16 = 1;
+/// What a client asks that knows nothing about the broker yet: any version of it has an answer.
+const API_VERSIONS: i16 = 18;
+/// What may be asked by a client that has not been let in.
+pub(crate) const FOR_STRANGERS: [i16; 3] = [API_VERSIONS, 17, 36];
+
+/// Reads the request that a handler takes, and writes the response that it gives.
+async fn call<'a, const KEY: i16, Request, Response, Answer>(
+    session: &'a Session,
+    header: &RequestHeader<'_>,
+    body: &mut Reader<'a>,
+    handler: impl FnOnce(&'a Session, Request, i16) -> Answer,
+) -> Result<Option<Pieces>, WireError>
+where
+    Request: Message<'a>,
+    Response: Message<'static>,
+    Answer: Future<Output = Option<Response>>,
+{
+    const { assert!(Request::KEY == KEY && Response::KEY == KEY, "a handler stands in another API's line") };
+    let version = header.api_version;
+    let request = read_request(body, version)?;
+    let response = handler(session, request, version).await;
+    Ok(response.map(|response| framed(session, header, response)))
+}
+
+/// The answer as it goes out, with how long its client is to be quiet.
+pub(super) fn framed(session: &Session, header: &RequestHeader<'_>, mut response: impl Message<'static>) -> Pieces {
+    response.throttle(i32::try_from(session.pause().as_millis()).unwrap_or(i32::MAX));
+    response_frame(header.correlation_id, &response, header.api_version)
+}

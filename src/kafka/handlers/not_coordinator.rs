@@ -1,0 +1,62 @@
+//! Requests that only one node of a cluster answers: the one that coordinates groups and transactions.
+//!
+//! The others do not look at what they know of these, since it may be old, and say who they are not. Then clients ask
+//! who it is. Where only some requests of an API are for the coordinator, its handler sees to it.
+
+use super::error_response::{Concerned, Refuse};
+use crate::kafka::context::Session;
+use crate::kafka::protocol::error_code;
+use crate::kafka::protocol::messages::consumer_groups::ConsumerGroupDescribeRequest;
+use crate::kafka::protocol::messages::group_admin::{DeleteGroupsRequest, DescribeGroupsRequest};
+use crate::kafka::protocol::messages::group_offsets::{OffsetCommitRequest, OffsetDeleteRequest, OffsetFetchRequest};
+use crate::kafka::protocol::messages::groups::{
+    ConsumerGroupHeartbeatRequest, HeartbeatRequest, JoinGroupRequest, LeaveGroupRequest, SyncGroupRequest,
+};
+use crate::kafka::protocol::messages::header::{RequestHeader, read_request, response_frame};
+use crate::kafka::protocol::messages::transactions::{
+    AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, EndTxnRequest, TxnOffsetCommitRequest,
+};
+use crate::kafka::protocol::wire::{Message, Pieces, Reader, WireError};
+
+/// Makes the way to the refusals. A line is `key: Request;`.
+macro_rules! for_the_coordinator {
+    ($($key:literal: $request:ty;)*) => {
+        /// The answer to a request that is for the coordinator, if that is another node.
+        ///
+        /// # Errors
+        /// It cannot be read: the connection is to be closed.
+        pub(crate) fn refuse(
+            session: &Session,
+            header: &RequestHeader<'_>,
+            body: &mut Reader<'_>,
+        ) -> Result<Option<Pieces>, WireError> {
+            let version = header.api_version;
+            match header.api_key {
+                $($key if <$request as Message<'_>>::VERSIONS.contains(&version) && !session.coordinates() => {
+                    let mut request: $request = read_request(body, version)?;
+                    let refused = request.refuse(&Concerned::All, error_code::NOT_COORDINATOR);
+                    Ok(Some(response_frame(header.correlation_id, &refused, version)))
+                })*
+                _ => Ok(None),
+            }
+        }
+    };
+}
+
+for_the_coordinator! {
+    8: OffsetCommitRequest<'_>;
+    9: OffsetFetchRequest<'_>;
+    11: JoinGroupRequest<'_>;
+    12: HeartbeatRequest<'_>;
+    13: LeaveGroupRequest<'_>;
+    14: SyncGroupRequest<'_>;
+    15: DescribeGroupsRequest<'_>;
+    24: AddPartitionsToTxnRequest<'_>;
+    25: AddOffsetsToTxnRequest<'_>;
+    26: EndTxnRequest<'_>;
+    28: TxnOffsetCommitRequest<'_>;
+    42: DeleteGroupsRequest<'_>;
+    47: OffsetDeleteRequest<'_>;
+    68: ConsumerGroupHeartbeatRequest<'_>;
+    69: ConsumerGroupDescribeRequest<'_>;
+}

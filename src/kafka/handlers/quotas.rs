@@ -1,0 +1,234 @@
+//! DescribeClientQuotas and AlterClientQuotas: how much clients may have, as Kafka's admin clients read and change it.
+//!
+//! Kafka's entities are a user, a client id, or both; here a topic is one, too.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use crate::broker::auth::principal::Principal;
+use crate::broker::auth::quota::{Quota, QuotaEntity};
+use crate::broker::auth::resource::{Operation, Resource};
+use crate::common::error::Error;
+use crate::common::types::TopicName;
+use crate::kafka::authorize::check;
+use crate::kafka::context::Session;
+use crate::kafka::handlers::configs::{Refused, denied, outcome};
+use crate::kafka::protocol::error_code;
+use crate::kafka::protocol::messages::quotas::{
+    AlterClientQuotasRequest, AlterClientQuotasResponse, AlteredQuota, AlteredQuotaResult, DescribeClientQuotasRequest,
+    DescribeClientQuotasResponse, DescribedQuota, EntityData, OpData, ValueData,
+};
+
+const USER: &str = "user";
+const CLIENT_ID: &str = "client-id";
+const TOPIC: &str = "topic";
+
+const PRODUCE: &str = "producer_byte_rate";
+const FETCH: &str = "consumer_byte_rate";
+const REQUESTS: &str = "request_rate";
+
+/// The parts of an entity by their kinds; without a name, each that has no quota of its own.
+type Parts<'a> = BTreeMap<Cow<'a, str>, Option<Cow<'a, str>>>;
+
+fn invalid(message: impl Into<String>) -> Refused {
+    Refused::new(error_code::INVALID_REQUEST, message)
+}
+
+/// Answers DescribeClientQuotas.
+pub(crate) async fn describe_client_quotas(
+    session: &Session,
+    request: DescribeClientQuotasRequest<'_>,
+    _version: i16,
+) -> Option<DescribeClientQuotasResponse<'static>> {
+    let described = describe(session, &request);
+    let (entries, done) = described.map_or_else(|refused| (None, Err(refused)), |found| (Some(found), Ok(())));
+    let (error_code, error_message) = outcome(done);
+    Some(DescribeClientQuotasResponse { error_code, error_message, entries, ..Default::default() })
+}
+
+fn describe(
+    session: &Session,
+    request: &DescribeClientQuotasRequest<'_>,
+) -> Result<Vec<DescribedQuota<'static>>, Refused> {
+    check(session, Operation::DescribeConfigs, &Resource::CLUSTER).map_err(denied)?;
+    let mut wanted: BTreeMap<&str, Wanted<'_>> = BTreeMap::new();
+    for component in &request.components {
+        let kind = &*component.entity_type;
+        if ![USER, CLIENT_ID, TOPIC].contains(&kind) {
+            let message = format!("Unsupported entity type {kind}");
+            return Err(Refused::new(error_code::UNSUPPORTED_VERSION, message));
+        }
+        let meant = match (component.match_type, component.match_name.as_deref()) {
+            (0, Some(name)) => Wanted::Named(name),
+            (1, None) => Wanted::Each,
+            (2, None) => Wanted::Any,
+            _ => return Err(invalid(format!("Invalid match for entity type {kind}"))),
+        };
+        if wanted.insert(kind, meant).is_some() {
+            return Err(invalid(format!("Entity type {kind} cannot appear more than once in the filter.")));
+        }
+    }
+    let fits = |parts: &Parts<'_>| {
+        let is_meant = |(kind, wanted): (&&str, &Wanted<'_>)| match (parts.get(*kind), wanted) {
+            (Some(name), Wanted::Named(wanted)) => name.as_deref() == Some(*wanted),
+            (Some(name), Wanted::Each) => name.is_none(),
+            (Some(_), Wanted::Any) => true,
+            (None, _) => false,
+        };
+        wanted.iter().all(is_meant) && (!request.strict || parts.len() == wanted.len())
+    };
+    let quotas = session.broker().quotas().list()?.into_iter().map(|(entity, quota)| (parts_of(&entity), quota));
+    let described = |(parts, quota): (Parts<'static>, Quota)| DescribedQuota {
+        entity: entity_data(parts),
+        values: values(&quota),
+        ..Default::default()
+    };
+    Ok(quotas.filter(|(parts, _)| fits(parts)).map(described).collect())
+}
+
+/// What a part of an entity must be.
+enum Wanted<'a> {
+    Named(&'a str),
+    /// The quota of each that has none of its own.
+    Each,
+    Any,
+}
+
+fn parts_of(entity: &QuotaEntity) -> Parts<'static> {
+    let user = |who: &Option<Principal>| (USER.into(), who.as_ref().map(|who| who.name().to_owned().into()));
+    let client = |name: &Option<String>| (CLIENT_ID.into(), name.clone().map(Into::into));
+    match entity {
+        QuotaEntity::Principal(who) => Parts::from([user(who)]),
+        QuotaEntity::Client(name) => Parts::from([client(name)]),
+        QuotaEntity::PrincipalClient(who, name) => Parts::from([user(who), client(name)]),
+        QuotaEntity::Topic(name) => Parts::from([(TOPIC.into(), name.as_ref().map(|name| name.to_string().into()))]),
+    }
+}
+
+fn entity_data(parts: Parts<'static>) -> Vec<EntityData<'static>> {
+    let part = |(entity_type, entity_name)| EntityData { entity_type, entity_name, ..Default::default() };
+    parts.into_iter().map(part).collect()
+}
+
+/// An entity as it is on the wire.
+#[cfg(feature = "cli")]
+pub(crate) fn data_of(entity: &QuotaEntity) -> Vec<EntityData<'static>> {
+    entity_data(parts_of(entity))
+}
+
+/// What is limited, by Kafka's names.
+pub(crate) fn limits(quota: &Quota) -> [(&'static str, Option<u64>); 3] {
+    [(PRODUCE, quota.produce_bytes), (FETCH, quota.fetch_bytes), (REQUESTS, quota.requests)]
+}
+
+/// The limits that are known here, of those that a broker tells.
+#[cfg(feature = "cli")]
+pub(crate) fn quota(values: &[ValueData<'_>]) -> Quota {
+    let limit = |key: &str| {
+        let value = values.iter().find(|value| value.key == key)?;
+        // What is no whole number was set by others; the cast keeps to what there is.
+        Some(f64::from_bits(value.value.cast_unsigned()) as u64)
+    };
+    Quota { produce_bytes: limit(PRODUCE), fetch_bytes: limit(FETCH), requests: limit(REQUESTS) }
+}
+
+fn values(quota: &Quota) -> Vec<ValueData<'static>> {
+    let value = |(key, limit): (&'static str, Option<u64>)| {
+        // Floats are Kafka's; up to 2^53 they are exact.
+        let value = (limit? as f64).to_bits().cast_signed();
+        Some(ValueData { key: key.into(), value, ..Default::default() })
+    };
+    limits(quota).into_iter().filter_map(value).collect()
+}
+
+/// Answers AlterClientQuotas: each entity for itself.
+pub(crate) async fn alter_client_quotas(
+    session: &Session,
+    request: AlterClientQuotasRequest<'_>,
+    _version: i16,
+) -> Option<AlterClientQuotasResponse<'static>> {
+    let alter = |asked: AlteredQuota<'_>| {
+        let (error_code, error_message) = outcome(alter(session, &asked, request.validate_only));
+        let part = |part: EntityData<'_>| EntityData {
+            entity_type: part.entity_type.into_owned().into(),
+            entity_name: part.entity_name.map(|name| name.into_owned().into()),
+            ..Default::default()
+        };
+        let entity = asked.entity.into_iter().map(part).collect();
+        AlteredQuotaResult { error_code, error_message, entity, ..Default::default() }
+    };
+    let entries = session.blocking(|| request.entries.into_iter().map(alter).collect()).await;
+    Some(AlterClientQuotasResponse { entries, ..Default::default() })
+}
+
+fn alter(session: &Session, asked: &AlteredQuota<'_>, is_trial: bool) -> Result<(), Refused> {
+    check(session, Operation::AlterConfigs, &Resource::CLUSTER).map_err(denied)?;
+    let entity = entity(&asked.entity)?;
+    let changes: Vec<Limit> = asked.ops.iter().map(Limit::new).collect::<Result<_, _>>()?;
+    if is_trial {
+        return Ok(());
+    }
+    let change = |quota: &mut Quota| changes.iter().for_each(|change| *change.field(quota) = change.limit);
+    session.broker().quotas().alter([(entity, change)]).map_err(|error| match error {
+        Error::InvalidConfig { .. } | Error::Unsupported { .. } => invalid(error.to_string()),
+        error => error.into(),
+    })
+}
+
+/// Whom a quota is for, as it is on the wire.
+///
+/// # Errors
+/// Says what nobody is here.
+pub(crate) fn entity(parts: &[EntityData<'_>]) -> Result<QuotaEntity, Refused> {
+    let name = |part: &EntityData<'_>| match part.entity_name.as_deref() {
+        Some("") => Err(invalid(format!("Empty {} not supported", part.entity_type))),
+        name => Ok(name.map(str::to_owned)),
+    };
+    let user = |part| Ok::<_, Refused>(name(part)?.map(|name| Principal::user(&name)));
+    let is = |part: &EntityData<'_>, kind: &str| part.entity_type == kind;
+    match parts {
+        [one] if is(one, USER) => Ok(QuotaEntity::Principal(user(one)?)),
+        [one] if is(one, CLIENT_ID) => Ok(QuotaEntity::Client(name(one)?)),
+        [one] if is(one, TOPIC) => {
+            let topic = name(one)?.map(|name| TopicName::new_for_users(&name)).transpose();
+            Ok(QuotaEntity::Topic(topic.map_err(|error| invalid(error.to_string()))?))
+        }
+        [one, other] if is(one, USER) && is(other, CLIENT_ID) => {
+            Ok(QuotaEntity::PrincipalClient(user(one)?, name(other)?))
+        }
+        [one, other] if is(one, CLIENT_ID) && is(other, USER) => {
+            Ok(QuotaEntity::PrincipalClient(user(other)?, name(one)?))
+        }
+        _ => Err(invalid("A quota is for a user, a client-id, both of them, or a topic.")),
+    }
+}
+
+/// A change of one limit.
+struct Limit {
+    key: &'static str,
+    limit: Option<u64>,
+}
+
+impl Limit {
+    fn new(asked: &OpData<'_>) -> Result<Self, Refused> {
+        let key = [PRODUCE, FETCH, REQUESTS].into_iter().find(|known| *known == asked.key);
+        let key = key.ok_or_else(|| invalid(format!("Invalid configuration key {}", asked.key)))?;
+        if asked.remove {
+            return Ok(Self { key, limit: None });
+        }
+        let value = f64::from_bits(asked.value.cast_unsigned());
+        // 2^53: beyond it floats leave whole numbers out.
+        if value.fract() != 0.0 || !(0.0..=9_007_199_254_740_992.0).contains(&value) {
+            return Err(invalid(format!("Configuration {key} must be a whole number, not {value}")));
+        }
+        Ok(Self { key, limit: Some(value as u64) })
+    }
+
+    fn field<'a>(&self, quota: &'a mut Quota) -> &'a mut Option<u64> {
+        match self.key {
+            PRODUCE => &mut quota.produce_bytes,
+            FETCH => &mut quota.fetch_bytes,
+            _ => &mut quota.requests,
+        }
+    }
+}

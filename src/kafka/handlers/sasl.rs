@@ -1,0 +1,288 @@
+//! SaslHandshake and SaslAuthenticate: a client says who it is, and proves it.
+//!
+//! Whoever fails hears the same after the same time, whatever was wrong, and has to connect again: so nobody learns who
+//! has a password here, and trying one out takes time.
+
+use std::future::pending;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+
+use crate::kafka::context::Session;
+use crate::kafka::protocol::error_code;
+use crate::kafka::protocol::messages::sasl::{
+    SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
+};
+use crate::kafka::protocol::wire::{Pieces, Writer};
+use crate::net::security::auth_state::Proof;
+use crate::net::security::random::random;
+use crate::net::security::sasl::SaslMechanism;
+use crate::net::security::scram::{ClientFirst, Exchange};
+use crate::net::security::users;
+
+/// How long it takes to fail. Kafka's `connection.failed.authentication.delay.ms`.
+const FAILURE_TIME: Duration = Duration::from_millis(100);
+/// Random bytes in a nonce.
+const NONCE_LEN: usize = 24;
+
+/// The client names a mechanism, and hears which there are.
+pub(crate) async fn sasl_handshake(
+    session: &Session,
+    request: SaslHandshakeRequest<'_>,
+    version: i16,
+) -> Option<SaslHandshakeResponse<'static>> {
+    let Some(sasl) = session.sasl() else {
+        return Some(SaslHandshakeResponse { error_code: error_code::ILLEGAL_SASL_STATE, ..Default::default() });
+    };
+    let mechanisms = sasl.mechanisms.iter().map(|mechanism| mechanism.as_str().into()).collect();
+    let chosen = sasl.mechanisms.iter().find(|mechanism| mechanism.as_str() == request.mechanism);
+    let error_code = match chosen {
+        Some(mechanism) => {
+            let proof = Proof { mechanism: *mechanism, is_bare: version == 0, exchange: None };
+            session.standing().begin(proof);
+            error_code::NONE
+        }
+        None => {
+            session.turn_away();
+            error_code::UNSUPPORTED_SASL_MECHANISM
+        }
+    };
+    Some(SaslHandshakeResponse { error_code, mechanisms, ..Default::default() })
+}
+
+/// A step of the proof, as the mechanism wants it.
+pub(crate) async fn sasl_authenticate(
+    session: &Session,
+    request: SaslAuthenticateRequest<'_>,
+    _version: i16,
+) -> Option<SaslAuthenticateResponse<'static>> {
+    let refused = |error_code, message: &'static str| {
+        Some(SaslAuthenticateResponse { error_code, error_message: Some(message.into()), ..Default::default() })
+    };
+    let Some(proof) = session.standing().take_proof() else {
+        // Whoever is in already may stay.
+        if !session.standing().is_known() {
+            session.turn_away();
+        }
+        return refused(error_code::ILLEGAL_SASL_STATE, "a SaslHandshake comes first");
+    };
+    let Some(answer) = step(session, proof, &request.auth_bytes).await else {
+        return refused(error_code::SASL_AUTHENTICATION_FAILED, "no user here has this name and this password");
+    };
+    // There may be another step to come.
+    let lifetime = session.sasl().and_then(|sasl| sasl.session_lifetime).filter(|_| session.is_served());
+    let session_lifetime_ms = lifetime.map_or(0, |lifetime| i64::try_from(lifetime.as_millis()).unwrap_or(i64::MAX));
+    Some(SaslAuthenticateResponse { auth_bytes: answer.into(), session_lifetime_ms, ..Default::default() })
+}
+
+/// A step of the proof without a header, as clients send it after version 0 of SaslHandshake. `None`: the connection is
+/// closed, which is all that such a client can be told.
+pub(crate) async fn answer_token(session: &Session, token: &[u8]) -> Option<Pieces> {
+    let proof = session.standing().take_proof()?;
+    let answer = step(session, proof, token).await?;
+    let mut writer = Writer::new();
+    writer.i32(0); // the length
+    writer.bytes(&answer);
+    Some(writer.finish_frame())
+}
+
+/// Logs somebody in who says name and password at once, in another protocol than Kafka's; false, after a while, if nobody
+/// has both. `token` is a message of PLAIN.
+pub(crate) async fn log_in_plainly(session: &Session, token: &[u8]) -> bool {
+    let proof = Proof { mechanism: SaslMechanism::Plain, is_bare: false, exchange: None };
+    step(session, proof, token).await.is_some()
+}
+
+/// The answer to a step, or `None`, after a while, if the client has failed.
+async fn step(session: &Session, proof: Proof, token: &[u8]) -> Option<Vec<u8>> {
+    let began = session.clock().uptime();
+    let answer = judge(session, proof, token).await;
+    if answer.is_none() {
+        session.turn_away();
+        let took = session.clock().uptime().saturating_sub(began);
+        session.timeout(FAILURE_TIME.saturating_sub(took), pending::<()>()).await;
+    }
+    answer
+}
+
+async fn judge(session: &Session, proof: Proof, token: &[u8]) -> Option<Vec<u8>> {
+    let ledger = users::ledger(session.broker()).ok()?;
+    let users = ledger.table();
+    let mechanism = proof.mechanism;
+    match (mechanism.scram_hash(), proof.exchange) {
+        (None, _) => {
+            let (user, password) = read_plain(token)?;
+            let credential = users.any_credential(user);
+            let is_right = session.compute(|| credential.is_of(password)).await;
+            is_right.then(|| let_in(session, user, mechanism))??;
+            Some(Vec::new())
+        }
+        (Some(hash), None) => {
+            let first = ClientFirst::read(token)?;
+            let nonce = STANDARD_NO_PAD.encode(random::<NONCE_LEN>().ok()?);
+            let (exchange, answer) = Exchange::begin(&first, users.credential(&first.user, hash), &nonce);
+            session.standing().begin(Proof { exchange: Some((first.user, exchange)), ..proof });
+            Some(answer.into())
+        }
+        (Some(_), Some((user, exchange))) => {
+            let answer = exchange.finish(token)?;
+            let_in(session, &user, mechanism)?;
+            Some(answer.into())
+        }
+    }
+}
+
+fn let_in(session: &Session, user: &str, mechanism: SaslMechanism) -> Option<()> {
+    let lifetime = session.sasl()?.session_lifetime;
+    let until = lifetime.map(|lifetime| session.clock().uptime().saturating_add(lifetime));
+    session.standing().let_in(user, mechanism, until)
+}
+
+/// Name and password of a PLAIN message (RFC 4616). Whoever wants to act for another is refused.
+fn read_plain(token: &[u8]) -> Option<(&str, &[u8])> {
+    let mut parts = token.splitn(3, |byte| *byte == 0);
+    let (acts_for, user, password) = (parts.next()?, parts.next()?, parts.next()?);
+    let is_itself = acts_for.is_empty() || acts_for == user;
+    let user = str::from_utf8(user).ok()?;
+    is_itself.then_some((user, password))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::Broker;
+    use crate::broker::auth::principal::Principal;
+    use crate::common::types::Timestamp;
+    use crate::kafka::context::testing::run;
+    use crate::net::security::sasl::Sasl;
+    use crate::net::security::scram::{ScramHash, client};
+    use crate::platform::time::Clock;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    fn broker(clock: &Clock) -> Broker {
+        let broker = Broker::builder().in_memory().clock(clock.clone()).open().unwrap();
+        broker.users().add("alice", "open sesame").unwrap();
+        broker.users().add("bob", "hunter2").unwrap();
+        broker
+    }
+
+    fn session(broker: &Broker) -> Session {
+        Session::with_sasl(broker, Sasl::scram().and_plain().session_lifetime(HOUR))
+    }
+
+    fn shake(session: &Session, mechanism: &str, version: i16) -> i16 {
+        let request = SaslHandshakeRequest { mechanism: mechanism.into(), ..Default::default() };
+        run(sasl_handshake(session, request, version)).unwrap().error_code
+    }
+
+    fn say(session: &Session, token: &str) -> SaslAuthenticateResponse<'static> {
+        let request = SaslAuthenticateRequest { auth_bytes: token.as_bytes().into(), ..Default::default() };
+        run(sasl_authenticate(session, request, 2)).unwrap()
+    }
+
+    /// The last answer of a login.
+    fn log_in(
+        session: &Session,
+        mechanism: SaslMechanism,
+        user: &str,
+        password: &str,
+    ) -> SaslAuthenticateResponse<'static> {
+        assert_eq!(shake(session, mechanism.as_str(), 1), 0);
+        let Some(hash) = mechanism.scram_hash() else { return say(session, &format!("\0{user}\0{password}")) };
+        let first = client::first(user, "abc");
+        let answer = say(session, &first);
+        assert_eq!((answer.error_code, answer.session_lifetime_ms), (0, 0));
+        let answer = String::from_utf8(answer.auth_bytes.into_owned()).unwrap();
+        say(session, &client::last(hash, password.as_bytes(), &first, &answer).unwrap().message)
+    }
+
+    const ALL: [SaslMechanism; 3] = [SaslMechanism::Plain, SaslMechanism::ScramSha256, SaslMechanism::ScramSha512];
+
+    #[test]
+    fn whoever_proves_a_password_is_in_under_that_name() {
+        let broker = broker(&Clock::system());
+        for mechanism in ALL {
+            let session = session(&broker);
+            assert!(!session.is_served());
+            let answer = log_in(&session, mechanism, "alice", "open sesame");
+            assert_eq!((answer.error_code, answer.session_lifetime_ms), (0, 3_600_000), "{mechanism}");
+            assert!(session.is_served() && !session.is_last());
+            assert_eq!(session.standing().principal(), Principal::user("alice"));
+        }
+    }
+
+    #[test]
+    fn a_wrong_password_and_a_stranger_hear_the_same_and_are_shown_out() {
+        let broker = broker(&Clock::system());
+        for mechanism in ALL {
+            let refusals = [("alice", "hunter2"), ("nobody", "open sesame"), ("alice", "")].map(|(user, password)| {
+                let session = session(&broker);
+                let answer = log_in(&session, mechanism, user, password);
+                assert!(session.is_last() && !session.is_served(), "{mechanism}: {user} {password}");
+                answer
+            });
+            assert_eq!(refusals[0].error_code, error_code::SASL_AUTHENTICATION_FAILED);
+            assert!(refusals.iter().all(|refusal| *refusal == refusals[0]), "{refusals:?}");
+        }
+    }
+
+    #[test]
+    fn steps_out_of_order_and_mechanisms_that_are_not_offered_lead_nowhere() {
+        let broker = broker(&Clock::system());
+        let early = session(&broker);
+        assert_eq!(say(&early, "\0alice\0open sesame").error_code, error_code::ILLEGAL_SASL_STATE);
+        assert!(early.is_last() && !early.is_served());
+
+        let scram_only = Session::with_sasl(&broker, Sasl::scram());
+        assert_eq!(shake(&scram_only, "PLAIN", 1), error_code::UNSUPPORTED_SASL_MECHANISM);
+        assert!(scram_only.is_last());
+
+        // Where nobody has to log in, trying changes nothing.
+        let open = Session::for_test(&broker);
+        assert_eq!(shake(&open, "PLAIN", 1), error_code::ILLEGAL_SASL_STATE);
+        assert_eq!(say(&open, "\0alice\0open sesame").error_code, error_code::ILLEGAL_SASL_STATE);
+        assert!(open.is_served() && !open.is_last());
+    }
+
+    #[test]
+    fn a_login_holds_for_the_session_s_lifetime_and_is_renewed_by_the_same_user_only() {
+        let clock = Clock::manual(Timestamp(0));
+        let broker = broker(&clock);
+        let session = session(&broker);
+        log_in(&session, SaslMechanism::ScramSha256, "alice", "open sesame");
+        clock.advance(HOUR / 2);
+        assert!(session.is_served());
+        assert_eq!(shake(&session, "SCRAM-SHA-256", 1), 0);
+        assert!(!session.is_served(), "while it logs in again");
+        assert_eq!(log_in(&session, SaslMechanism::ScramSha256, "alice", "open sesame").error_code, 0);
+        clock.advance(HOUR - Duration::from_millis(1));
+        assert!(session.is_served());
+        clock.advance(Duration::from_millis(1));
+        assert!(!session.is_served(), "an hour after the second login");
+        assert_eq!(log_in(&session, SaslMechanism::ScramSha256, "alice", "open sesame").error_code, 0);
+        assert!(session.is_served());
+
+        let other = log_in(&session, SaslMechanism::ScramSha256, "bob", "hunter2");
+        assert_eq!(other.error_code, error_code::SASL_AUTHENTICATION_FAILED);
+        assert!(session.is_last() && !session.is_served());
+    }
+
+    #[test]
+    fn old_clients_send_their_tokens_bare() {
+        let broker = broker(&Clock::system());
+        let say = |session: &Session, token: &str| run(answer_token(session, token.as_bytes()));
+        let session = session(&broker);
+        assert_eq!(shake(&session, "SCRAM-SHA-512", 0), 0);
+        let first = client::first("alice", "abc");
+        let answer = say(&session, &first).unwrap().to_vec();
+        let (length, answer) = answer.split_at(4);
+        assert_eq!(length, (answer.len() as u32).to_be_bytes());
+        let last = client::last(ScramHash::Sha512, b"open sesame", &first, str::from_utf8(answer).unwrap()).unwrap();
+        assert_eq!(say(&session, &last.message).unwrap().to_vec()[4..], *last.expected.as_bytes());
+        assert!(session.is_served());
+        assert_eq!(shake(&session, "PLAIN", 0), 0);
+        assert!(say(&session, "\0alice\0wrong").is_none());
+    }
+}

@@ -1,0 +1,282 @@
+//! DescribeUserScramCredentials and AlterUserScramCredentials: who may log in, for Kafka's admin tools.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::broker::auth::resource::{Operation, Resource};
+use crate::common::error::Error;
+use crate::kafka::context::Session;
+use crate::kafka::handlers::configs::{Refused, outcome};
+use crate::kafka::protocol::error_code;
+use crate::kafka::protocol::messages::scram::{
+    AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, AlterUserScramCredentialsResult,
+    CredentialInfo, DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse,
+    DescribeUserScramCredentialsResult, ScramCredentialUpsertion,
+};
+use crate::net::security::scram::{Credential, ITERATIONS_MIN, ScramHash};
+use crate::net::security::users;
+
+/// Kafka's limit. Whoever says a password as it is has this server iterate.
+const ITERATIONS_MAX: u32 = 16_384;
+/// The longest salt in bytes.
+const SALT_LEN_MAX: usize = 1024;
+
+/// What there is of passwords: for which mechanisms, and how often they are iterated.
+pub(crate) async fn describe_user_scram_credentials(
+    session: &Session,
+    request: DescribeUserScramCredentialsRequest<'_>,
+    _version: i16,
+) -> Option<DescribeUserScramCredentialsResponse<'static>> {
+    let known = session.caller().check(Operation::Describe, &Resource::CLUSTER);
+    let known = session.blocking(|| known.and_then(|()| users::ledger(session.broker()))).await;
+    let known: BTreeMap<String, Vec<Credential>> = match known {
+        Ok(ledger) => ledger.table().list().into_iter().collect(),
+        Err(error) => {
+            let (error_code, error_message) = outcome(Err(refused(&error)));
+            return Some(DescribeUserScramCredentialsResponse { error_code, error_message, ..Default::default() });
+        }
+    };
+    let mut asked: BTreeMap<String, usize> = BTreeMap::new();
+    for user in request.users.unwrap_or_default() {
+        *asked.entry(user.name.into_owned()).or_default() += 1;
+    }
+    if asked.is_empty() {
+        asked = known.keys().map(|name| (name.clone(), 1)).collect();
+    }
+    let describe = |(name, times): (String, usize)| {
+        let credentials = known.get(&name).filter(|_| times == 1);
+        let info = |credential: &Credential| CredentialInfo {
+            mechanism: number(credential.hash),
+            iterations: i32::try_from(credential.iterations).unwrap_or(i32::MAX),
+            ..Default::default()
+        };
+        let error_code = match credentials {
+            Some(_) => error_code::NONE,
+            None if times > 1 => error_code::DUPLICATE_RESOURCE,
+            None => error_code::RESOURCE_NOT_FOUND,
+        };
+        DescribeUserScramCredentialsResult {
+            user: name.into(),
+            error_code,
+            credential_infos: credentials.into_iter().flatten().map(info).collect(),
+            ..Default::default()
+        }
+    };
+    let results = asked.into_iter().map(describe).collect();
+    Some(DescribeUserScramCredentialsResponse { results, ..Default::default() })
+}
+
+/// Sets and removes what is kept of passwords. The client has salted them; the password itself does not come here.
+pub(crate) async fn alter_user_scram_credentials(
+    session: &Session,
+    request: AlterUserScramCredentialsRequest<'_>,
+    _version: i16,
+) -> Option<AlterUserScramCredentialsResponse<'static>> {
+    let mut users: BTreeMap<String, Wishes> = BTreeMap::new();
+    for deletion in request.deletions {
+        let wishes = users.entry(deletion.name.into_owned()).or_default();
+        wishes.add(hash(deletion.mechanism), |hash, wishes| {
+            wishes.gone.push(hash);
+            Ok(())
+        });
+    }
+    for upsertion in request.upsertions {
+        let wishes = users.entry(upsertion.name.clone().into_owned()).or_default();
+        wishes.add(hash(upsertion.mechanism), |hash, wishes| {
+            wishes.new.push(credential(hash, &upsertion)?);
+            Ok(())
+        });
+    }
+    let carry_out = |(name, wishes): (String, Wishes)| {
+        let (error_code, error_message) = outcome(wishes.carry_out(session, &name));
+        AlterUserScramCredentialsResult { user: name.into(), error_code, error_message, ..Default::default() }
+    };
+    let results = session.blocking(|| users.into_iter().map(carry_out).collect()).await;
+    Some(AlterUserScramCredentialsResponse { results, ..Default::default() })
+}
+
+/// Kafka's code for what is wrong, and words for people.
+fn refused(error: &Error) -> Refused {
+    let code = match error {
+        Error::Denied { .. } => error_code::CLUSTER_AUTHORIZATION_FAILED,
+        error => error_code::code(error),
+    };
+    Refused::new(code, error.to_string())
+}
+
+/// What is to be done about one user: all of it, or nothing if some of it cannot be.
+#[derive(Default)]
+struct Wishes {
+    seen: BTreeSet<ScramHash>,
+    gone: Vec<ScramHash>,
+    new: Vec<Credential>,
+    refused: Option<Refused>,
+}
+
+impl Wishes {
+    fn add(&mut self, hash: Option<ScramHash>, add: impl FnOnce(ScramHash, &mut Self) -> Result<(), Refused>) {
+        let added = match hash {
+            None => Err(Refused::new(error_code::UNSUPPORTED_SASL_MECHANISM, "there is no such mechanism")),
+            Some(hash) if !self.seen.insert(hash) => {
+                Err(Refused::new(error_code::DUPLICATE_RESOURCE, "one mechanism is altered twice"))
+            }
+            Some(hash) => add(hash, self),
+        };
+        self.refused = self.refused.take().or(added.err());
+    }
+
+    fn carry_out(self, session: &Session, name: &str) -> Result<(), Refused> {
+        if let Some(refused) = self.refused {
+            return Err(refused);
+        }
+        if !users::is_name(name) {
+            let reason = "a name has 1 to 249 bytes and no control characters";
+            return Err(Refused::new(error_code::UNACCEPTABLE_CREDENTIAL, reason));
+        }
+        match session
+            .caller()
+            .check_alter_user(name)
+            .and_then(|()| users::alter(session.broker(), name, &self.gone, self.new))
+        {
+            Ok(true) => Ok(()),
+            Ok(false) => {
+                Err(Refused::new(error_code::RESOURCE_NOT_FOUND, "there is no such user with such a password"))
+            }
+            Err(error) => Err(refused(&error)),
+        }
+    }
+}
+
+fn credential(hash: ScramHash, upsertion: &ScramCredentialUpsertion<'_>) -> Result<Credential, Refused> {
+    let refuse = |reason: String| Err(Refused::new(error_code::UNACCEPTABLE_CREDENTIAL, reason));
+    let iterations = u32::try_from(upsertion.iterations).unwrap_or(0);
+    if !(ITERATIONS_MIN..=ITERATIONS_MAX).contains(&iterations) {
+        return refuse(format!("{ITERATIONS_MIN} to {ITERATIONS_MAX} iterations are allowed"));
+    }
+    if !(1..=SALT_LEN_MAX).contains(&upsertion.salt.len()) {
+        return refuse(format!("a salt of 1 to {SALT_LEN_MAX} bytes is allowed"));
+    }
+    if upsertion.salted_password.len() != hash.len() {
+        return refuse(format!("a salted password has {} bytes here", hash.len()));
+    }
+    Ok(Credential::of_salted(hash, &upsertion.salted_password, upsertion.salt.to_vec(), iterations))
+}
+
+/// Kafka's number of a mechanism.
+fn number(hash: ScramHash) -> i8 {
+    hash.number().cast_signed()
+}
+
+fn hash(number: i8) -> Option<ScramHash> {
+    ScramHash::from_number(number.cast_unsigned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::Broker;
+    use crate::broker::auth::acl::Acl;
+    use crate::broker::auth::principal::Principal;
+    use crate::kafka::context::testing::run;
+    use crate::kafka::protocol::messages::scram::{ScramCredentialDeletion, UserName};
+
+    fn upsertion(name: &'static str, mechanism: i8, iterations: i32) -> ScramCredentialUpsertion<'static> {
+        let salted = ScramHash::Sha256.salted(b"open sesame", b"salt", 4096);
+        ScramCredentialUpsertion {
+            name: name.into(),
+            mechanism,
+            iterations,
+            salt: b"salt".into(),
+            salted_password: salted.into(),
+            ..Default::default()
+        }
+    }
+
+    fn alter(
+        session: &Session,
+        deletions: Vec<(&'static str, i8)>,
+        upsertions: Vec<ScramCredentialUpsertion<'static>>,
+    ) -> Vec<(String, i16)> {
+        let deletion = |(name, mechanism): (&'static str, _)| ScramCredentialDeletion {
+            name: name.into(),
+            mechanism,
+            ..Default::default()
+        };
+        let deletions = deletions.into_iter().map(deletion).collect();
+        let request = AlterUserScramCredentialsRequest { deletions, upsertions, ..Default::default() };
+        let response = run(alter_user_scram_credentials(session, request, 0)).unwrap();
+        response.results.into_iter().map(|result| (result.user.into(), result.error_code)).collect()
+    }
+
+    /// Name, error code, mechanisms with their iterations.
+    type Described = (String, i16, Vec<(i8, i32)>);
+
+    fn describe(session: &Session, users: Option<&[&'static str]>) -> Vec<Described> {
+        let name = |name: &&'static str| UserName { name: (*name).into(), ..Default::default() };
+        let users = users.map(|users| users.iter().map(name).collect());
+        let request = DescribeUserScramCredentialsRequest { users, ..Default::default() };
+        let response = run(describe_user_scram_credentials(session, request, 0)).unwrap();
+        let infos =
+            |infos: Vec<CredentialInfo<'_>>| infos.iter().map(|info| (info.mechanism, info.iterations)).collect();
+        let results = response.results.into_iter();
+        results.map(|result| (result.user.into(), result.error_code, infos(result.credential_infos))).collect()
+    }
+
+    #[test]
+    fn what_a_tool_has_set_is_told_and_lets_the_user_in() {
+        let broker = Broker::in_memory().unwrap();
+        let session = Session::for_test(&broker);
+        assert_eq!(describe(&session, None), []);
+        assert_eq!(alter(&session, vec![], vec![upsertion("alice", 1, 4096)]), [("alice".into(), 0)]);
+        broker.users().add("bob", "hunter2").unwrap();
+        assert!(users::ledger(&broker).unwrap().table().credential("alice", ScramHash::Sha256).is_of(b"open sesame"));
+        let (alice, bob) = (("alice".into(), 0, vec![(1, 4096)]), ("bob".into(), 0, vec![(1, 4096), (2, 4096)]));
+        assert_eq!(describe(&session, None), [alice.clone(), bob]);
+        let (carol, dave) = (("carol".into(), 91, vec![]), ("dave".into(), 92, vec![]));
+        assert_eq!(describe(&session, Some(&["alice", "dave", "carol", "dave"])), [alice, carol, dave]);
+
+        assert_eq!(alter(&session, vec![("alice", 1), ("bob", 2)], vec![]), [("alice".into(), 0), ("bob".into(), 0)]);
+        assert_eq!(describe(&session, None), [("bob".into(), 0, vec![(1, 4096)])]);
+    }
+
+    #[test]
+    fn nobody_becomes_a_super_user_by_giving_one_another_password() {
+        let open = |super_users: &[&str]| {
+            let super_users: Vec<_> = super_users.iter().map(|name| name.parse::<Principal>().unwrap()).collect();
+            Broker::builder().in_memory().super_users(super_users).open().unwrap()
+        };
+        let alter_both = |broker: &Broker| {
+            let upsertions = vec![upsertion("admin", 1, 4096), upsertion("bob", 1, 4096)];
+            let told = alter(&Session::for_test(broker), vec![], upsertions);
+            told.into_iter().map(|(_, code)| code).collect::<Vec<_>>()
+        };
+        let broker = open(&["User:admin"]);
+        assert_eq!(alter_both(&broker), [31, 31], "there are no rules yet");
+        let anonymous = Principal::anonymous();
+        broker.acls().add([Acl::allow(anonymous, Operation::Alter, Resource::CLUSTER)]).unwrap();
+        assert_eq!(alter_both(&broker), [31, 0]);
+        let removed = alter(&Session::for_test(&broker), vec![("admin", 1)], vec![]);
+        assert_eq!(removed, [("admin".into(), 31)]);
+        assert_eq!(alter_both(&open(&["User:admin", "User:ANONYMOUS"])), [0, 0]);
+    }
+
+    #[test]
+    fn of_wishes_that_cannot_be_none_is_carried_out() {
+        let broker = Broker::in_memory().unwrap();
+        let session = Session::for_test(&broker);
+        let short = ScramCredentialUpsertion { salted_password: b"short".into(), ..upsertion("short", 1, 4096) };
+        let upsertions = vec![
+            upsertion("few", 1, 4095),
+            upsertion("many", 1, 16_385),
+            upsertion("negative", 1, -1),
+            upsertion("mechanism", 3, 4096),
+            upsertion("twice", 1, 4096),
+            upsertion("", 1, 4096),
+            short,
+        ];
+        let told = alter(&session, vec![("twice", 1), ("nobody", 1)], upsertions);
+        let names = [("", 93), ("few", 93), ("many", 93), ("mechanism", 33), ("negative", 93), ("nobody", 91)];
+        let names = names.into_iter().chain([("short", 93), ("twice", 92)]);
+        assert_eq!(told, names.map(|(name, code)| (name.to_owned(), code)).collect::<Vec<_>>());
+        assert_eq!(broker.users().list().unwrap(), []);
+    }
+}

@@ -1,0 +1,497 @@
+//! CreateTopics, DeleteTopics and CreatePartitions: topics come, go and grow.
+
+use std::collections::HashSet;
+use std::future::pending;
+use std::time::Duration;
+
+use crate::broker::auth::resource::{Operation, Resource};
+use crate::common::config::{PARTITIONS_MAX, TopicConfig, Want};
+use crate::common::error::Error;
+use crate::common::types::{TopicId, TopicName};
+use crate::kafka::authorize::check;
+use crate::kafka::context::Session;
+use crate::kafka::handlers::configs::{self, Change, Refused, denied};
+use crate::kafka::protocol::error_code;
+use crate::kafka::protocol::messages::topics::{
+    CreatableTopic, CreatableTopicResult, CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopic,
+    CreatePartitionsTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult, DeleteTopicState,
+    DeleteTopicsRequest, DeleteTopicsResponse,
+};
+
+/// Answers CreateTopics. Each topic is made, or refused, for itself.
+pub(crate) async fn create_topics(
+    session: &Session,
+    request: CreateTopicsRequest<'_>,
+    _version: i16,
+) -> Option<CreateTopicsResponse<'static>> {
+    let twice = repeated(request.topics.iter().map(|topic| topic.name.as_ref()));
+    let mut seen = HashSet::new();
+    let mut topics = Vec::with_capacity(request.topics.len());
+    for topic in request.topics.iter().filter(|topic| seen.insert(topic.name.as_ref())) {
+        let made = if twice.contains(topic.name.as_ref()) {
+            Err(duplicate("topic name"))
+        } else {
+            until_known(session, topic.replication_factor).await;
+            session.blocking(|| create(session, topic, request.validate_only)).await
+        };
+        let name = topic.name.clone().into_owned().into();
+        // Empty rather than null, also where there is none: Java's admin client stumbles over null.
+        topics.push(match made {
+            // Who may not hear of settings hears of none.
+            Ok((id, _)) if !session.caller().may(Operation::DescribeConfigs, &Resource::topic(&*topic.name)) => {
+                CreatableTopicResult {
+                    name,
+                    topic_id: id.0.to_be_bytes(),
+                    topic_config_error_code: error_code::TOPIC_AUTHORIZATION_FAILED,
+                    configs: Some(Vec::new()),
+                    ..Default::default()
+                }
+            }
+            Ok((id, config)) => CreatableTopicResult {
+                name,
+                topic_id: id.0.to_be_bytes(),
+                num_partitions: i32::try_from(config.partitions).unwrap_or(i32::MAX),
+                replication_factor: i16::try_from(session.replicas()).unwrap_or(i16::MAX),
+                configs: Some(configs::created(&config)),
+                ..Default::default()
+            },
+            Err(Refused { code, message }) => CreatableTopicResult {
+                name,
+                error_code: code,
+                error_message: Some(message.into()),
+                configs: Some(Vec::new()),
+                ..Default::default()
+            },
+        });
+    }
+    Some(CreateTopicsResponse { topics, ..Default::default() })
+}
+
+/// Makes one topic, or only says how it would be; then it has no id.
+fn create(session: &Session, wanted: &CreatableTopic<'_>, is_trial: bool) -> Result<(TopicId, TopicConfig), Refused> {
+    let registry = session.registry();
+    if !session.caller().may(Operation::Create, &Resource::CLUSTER) {
+        check(session, Operation::Create, &Resource::topic(&*wanted.name)).map_err(denied)?;
+    }
+    let name = TopicName::new_for_users(&wanted.name).map_err(Error::from)?;
+    if registry.home().meta.find(&name).is_some() {
+        return Err(Refused::new(error_code::TOPIC_ALREADY_EXISTS, format!("Topic '{name}' already exists.")));
+    }
+    let default = registry.policy().on_demand.clone().unwrap_or_default();
+    let partitions = partitions(session, wanted, default.partitions)?;
+    let settings = wanted.configs.iter().map(|config| {
+        let value = config.value.as_deref();
+        (config.name.as_ref(), value.map_or(Change::Reset, |value| Change::Set(value.into())))
+    });
+    let config = TopicConfig { partitions, ..configs::changed(&default, settings)? };
+    if is_trial {
+        return Ok((TopicId(0), config));
+    }
+    let topic = registry.topic(&name, Want::Create, &config)?;
+    Ok((topic.id(), config))
+}
+
+/// Waits for a moment where fewer nodes are known than are asked for: a client may have heard of one that has just come
+/// before this node has.
+async fn until_known(session: &Session, nodes: i16) {
+    const PAUSE: Duration = Duration::from_millis(20);
+    const PAUSES: u32 = 25;
+    for _ in 0..PAUSES {
+        if session.cluster().is_none() || usize::try_from(nodes).ok().is_none_or(|nodes| nodes <= session.nodes().len())
+        {
+            return;
+        }
+        session.timeout(PAUSE, pending::<()>()).await;
+    }
+}
+
+/// How many partitions a new topic gets, if the replicas that are asked for can be had.
+fn partitions(session: &Session, wanted: &CreatableTopic<'_>, default: u32) -> Result<u32, Refused> {
+    if !wanted.assignments.is_empty() {
+        return assigned(session, wanted);
+    }
+    check_replicas(session, wanted.replication_factor)?;
+    match wanted.num_partitions {
+        -1 => Ok(default),
+        ..=0 => {
+            let message = "Number of partitions was set to an invalid non-positive value.";
+            Err(Refused::new(error_code::INVALID_PARTITIONS, message))
+        }
+        count => check_count(count),
+    }
+}
+
+fn check_count(count: i32) -> Result<u32, Refused> {
+    let allowed = u32::try_from(count).ok().filter(|count| (1..=PARTITIONS_MAX).contains(count));
+    let message = || format!("A topic has 1 to {PARTITIONS_MAX} partitions, not {count}.");
+    allowed.ok_or_else(|| Refused::new(error_code::INVALID_PARTITIONS, message()))
+}
+
+/// All topics have as many replicas: whoever asks for fewer gets more. Suites and tools that were written for a cluster
+/// ask for three by habit: the port can be told to take that for as many as there are.
+fn check_replicas(session: &Session, factor: i16) -> Result<(), Refused> {
+    let (nodes, replicas) = (session.nodes().len(), session.replicas());
+    let message = match factor {
+        -1 | 1 => return Ok(()),
+        ..=0 => "Replication factor was set to an invalid non-positive value.".into(),
+        _ if session.limits().any_replication_factor || factor.unsigned_abs() as usize <= replicas => return Ok(()),
+        _ if replicas < nodes => format!("This cluster keeps {replicas} replicas of each partition, not {factor}."),
+        _ => format!(
+            "Unable to replicate the partition {factor} time(s): The target replication factor of {factor} cannot be \
+             reached because only {nodes} broker(s) are registered."
+        ),
+    };
+    Err(Refused::new(error_code::INVALID_REPLICATION_FACTOR, message))
+}
+
+/// The same where the client says itself which broker has which partition.
+fn assigned(session: &Session, wanted: &CreatableTopic<'_>) -> Result<u32, Refused> {
+    let invalid = |message: String| Err(Refused::new(error_code::INVALID_REPLICA_ASSIGNMENT, message));
+    for (what, number) in
+        [("numPartitions", wanted.num_partitions), ("replicationFactor", i32::from(wanted.replication_factor))]
+    {
+        if number != -1 {
+            let message = format!("A manual partition assignment was specified, but {what} was not set to -1.");
+            return Err(Refused::new(error_code::INVALID_REQUEST, message));
+        }
+    }
+    let mut numbers: Vec<i32> = wanted.assignments.iter().map(|partition| partition.partition_index).collect();
+    numbers.sort_unstable();
+    if !(0..).zip(&numbers).all(|(place, number)| place == *number) {
+        return invalid("Partitions should be a consecutive 0-based integer sequence".into());
+    }
+    for partition in &wanted.assignments {
+        check_brokers(session, &partition.broker_ids)?;
+    }
+    check_count(i32::try_from(numbers.len()).unwrap_or(i32::MAX))
+}
+
+fn check_brokers(session: &Session, brokers: &[i32]) -> Result<(), Refused> {
+    let known: HashSet<i32> = session.nodes().iter().map(|node| node.id).collect();
+    let is_known = |broker: &i32| known.contains(broker);
+    let message = match brokers {
+        [] => "The manual partition assignment includes an empty replica list.".into(),
+        all if all.len() <= known.len() && all.iter().all(is_known) => return Ok(()),
+        several if several.iter().any(is_known) && session.limits().any_replication_factor => return Ok(()),
+        [first, ..] => {
+            let stranger = brokers.iter().find(|broker| !is_known(broker)).unwrap_or(first);
+            format!("The manual partition assignment includes broker {stranger}, but no such broker is registered.")
+        }
+    };
+    Err(Refused::new(error_code::INVALID_REPLICA_ASSIGNMENT, message))
+}
+
+/// Answers DeleteTopics: topics by their names, or, in late versions, by their ids.
+pub(crate) async fn delete_topics(
+    session: &Session,
+    request: DeleteTopicsRequest<'_>,
+    _version: i16,
+) -> Option<DeleteTopicsResponse<'static>> {
+    let by_name = |name| DeleteTopicState { name: Some(name), ..Default::default() };
+    // One of the two is empty, by version.
+    let wanted: Vec<_> = request.topics.into_iter().chain(request.topic_names.into_iter().map(by_name)).collect();
+    let twice = repeated(wanted.iter().map(identity));
+    let mut seen = HashSet::new();
+    let mut responses = Vec::with_capacity(wanted.len());
+    for topic in wanted.iter().filter(|topic| seen.insert(identity(topic))) {
+        let deleted = if twice.contains(&identity(topic)) {
+            Err(duplicate(if topic.name.is_some() { "topic name" } else { "topic id" }))
+        } else {
+            session.blocking(|| delete(session, topic)).await
+        };
+        let name = topic.name.as_ref().map(|name| name.to_string());
+        let id = topic.topic_id;
+        responses.push(match deleted {
+            Ok((name, id)) => DeletableTopicResult {
+                name: Some(name.to_string().into()),
+                topic_id: id.0.to_be_bytes(),
+                ..Default::default()
+            },
+            Err(Refused { code, message }) => DeletableTopicResult {
+                name: name.map(Into::into),
+                topic_id: id,
+                error_code: code,
+                error_message: Some(message.into()),
+                ..Default::default()
+            },
+        });
+    }
+    Some(DeleteTopicsResponse { responses, ..Default::default() })
+}
+
+/// What a topic is called in a request that deletes it.
+fn identity<'a>(topic: &'a DeleteTopicState<'_>) -> (Option<&'a str>, [u8; 16]) {
+    (topic.name.as_deref(), topic.topic_id)
+}
+
+fn delete(session: &Session, topic: &DeleteTopicState<'_>) -> Result<(TopicName, TopicId), Refused> {
+    let registry = session.registry();
+    let id = TopicId(u128::from_be_bytes(topic.topic_id));
+    let name = match (&topic.name, id) {
+        (Some(name), TopicId(0)) => TopicName::new_for_users(name).map_err(Error::from)?,
+        (Some(_), _) => {
+            let message = "You may not specify both topic name and topic id.";
+            return Err(Refused::new(error_code::INVALID_REQUEST, message));
+        }
+        (None, TopicId(0)) => {
+            let message = "Neither topic name nor id were specified.";
+            return Err(Refused::new(error_code::INVALID_REQUEST, message));
+        }
+        (None, id) => {
+            let unknown = |_| Refused::new(error_code::UNKNOWN_TOPIC_ID, "This server does not host this topic ID.");
+            TopicName::new_for_users(session.name_of(id).map_err(unknown)?.as_str()).map_err(Error::from)?
+        }
+    };
+    // By id only what is there has come so far; by name it is not to be told whether it is.
+    check(session, Operation::Delete, &Resource::topic(name.as_str())).map_err(denied)?;
+    let unknown = || {
+        let message = "This server does not host this topic-partition.";
+        Refused::new(error_code::UNKNOWN_TOPIC_OR_PARTITION, message)
+    };
+    let entry = registry.home().meta.find(&name).ok_or_else(unknown)?;
+    registry.delete(&name)?;
+    Ok((name, entry.id))
+}
+
+/// Answers CreatePartitions: how many a topic shall have, which is more than it has.
+pub(crate) async fn create_partitions(
+    session: &Session,
+    request: CreatePartitionsRequest<'_>,
+    _version: i16,
+) -> Option<CreatePartitionsResponse<'static>> {
+    let twice = repeated(request.topics.iter().map(|topic| topic.name.as_ref()));
+    let mut seen = HashSet::new();
+    let mut results = Vec::with_capacity(request.topics.len());
+    for topic in request.topics.iter().filter(|topic| seen.insert(topic.name.as_ref())) {
+        let grown = if twice.contains(topic.name.as_ref()) {
+            Err(duplicate("topic name"))
+        } else {
+            session.blocking(|| grow(session, topic, request.validate_only)).await
+        };
+        let (error_code, error_message) = configs::outcome(grown);
+        let name = topic.name.clone().into_owned().into();
+        results.push(CreatePartitionsTopicResult { name, error_code, error_message, ..Default::default() });
+    }
+    Some(CreatePartitionsResponse { results, ..Default::default() })
+}
+
+fn grow(session: &Session, wanted: &CreatePartitionsTopic<'_>, is_trial: bool) -> Result<(), Refused> {
+    check(session, Operation::Alter, &Resource::topic(&*wanted.name)).map_err(denied)?;
+    let topic = session.topic(&wanted.name)?;
+    let has = topic.config().partitions;
+    let invalid = |message| Err(Refused::new(error_code::INVALID_PARTITIONS, message));
+    let count = check_count(wanted.count)?;
+    if count == has {
+        return invalid(format!("Topic already has {has} partition(s)."));
+    }
+    if count < has {
+        let name = topic.name();
+        return invalid(format!(
+            "The topic {name} currently has {has} partition(s); {count} would not be an increase."
+        ));
+    }
+    if let Some(assignments) = &wanted.assignments {
+        let (more, given) = (count - has, assignments.len());
+        if given != more as usize {
+            let message = format!(
+                "Attempted to add {more} additional partition(s), but only {given} assignment(s) were specified."
+            );
+            return Err(Refused::new(error_code::INVALID_REPLICA_ASSIGNMENT, message));
+        }
+        for partition in assignments {
+            check_brokers(session, &partition.broker_ids)?;
+        }
+    }
+    if !is_trial {
+        topic.alter(|config| config.partitions = config.partitions.max(count))?;
+    }
+    Ok(())
+}
+
+/// What occurs more than once.
+fn repeated<T: Eq + std::hash::Hash + Clone>(items: impl Iterator<Item = T>) -> HashSet<T> {
+    let mut seen = HashSet::new();
+    items.filter(|item| !seen.insert(item.clone())).collect()
+}
+
+fn duplicate(what: &str) -> Refused {
+    Refused::new(error_code::INVALID_REQUEST, format!("Duplicate {what}."))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::borrow::Cow;
+
+    use crate::broker::Broker;
+    use crate::kafka::context::Limits;
+    use crate::kafka::context::testing::run;
+    use crate::kafka::protocol::messages::topics::{
+        CreatableReplicaAssignment, CreatableTopicConfig, CreatePartitionsAssignment,
+    };
+
+    fn wanted(name: &'static str) -> CreatableTopic<'static> {
+        CreatableTopic { name: name.into(), num_partitions: 1, replication_factor: 1, ..Default::default() }
+    }
+
+    fn make(session: &Session, topics: Vec<CreatableTopic<'_>>) -> Vec<CreatableTopicResult<'static>> {
+        let request = CreateTopicsRequest { topics, ..Default::default() };
+        run(create_topics(session, request, 7)).expect("an answer").topics
+    }
+
+    fn make_one(session: &Session, topic: CreatableTopic<'_>) -> CreatableTopicResult<'static> {
+        make(session, vec![topic]).remove(0)
+    }
+
+    fn with(mut topic: CreatableTopic<'static>, name: &'static str, value: &'static str) -> CreatableTopic<'static> {
+        let config = CreatableTopicConfig { name: name.into(), value: Some(value.into()), ..Default::default() };
+        topic.configs.push(config);
+        topic
+    }
+
+    fn delete_all(session: &Session, topics: Vec<DeleteTopicState<'_>>) -> Vec<(i16, Option<String>)> {
+        let request = DeleteTopicsRequest { topics, ..Default::default() };
+        let responses = run(delete_topics(session, request, 6)).expect("an answer").responses;
+        responses.into_iter().map(|topic| (topic.error_code, topic.name.map(Cow::into_owned))).collect()
+    }
+
+    #[test]
+    fn a_topic_is_made_as_asked_and_the_answer_says_how_it_is() {
+        let broker = Broker::in_memory().unwrap();
+        let session = Session::for_test(&broker);
+        let orders = CreatableTopic { num_partitions: 3, ..with(wanted("orders"), "retention.ms", "60000") };
+        let made = make_one(&session, orders);
+        let topic = broker.topic("orders").open().unwrap();
+        assert_eq!((made.error_code, made.num_partitions, made.replication_factor), (0, 3, 1));
+        assert_eq!(made.topic_id, topic.id().0.to_be_bytes());
+        assert_eq!(topic.config().retention.age, Some(std::time::Duration::from_secs(60)));
+        let told = made.configs.expect("never null");
+        let retention = told.iter().find(|config| config.name == "retention.ms").expect("it is told");
+        assert_eq!((retention.value.as_deref(), retention.config_source), (Some("60000"), 1));
+    }
+
+    #[test]
+    fn what_cannot_be_made_is_refused_with_kafka_s_code_and_an_empty_list() {
+        let session = Session::for_test(&Broker::in_memory().unwrap());
+        assert_eq!(make_one(&session, wanted("there")).error_code, 0);
+        let cases = [
+            (wanted("there"), error_code::TOPIC_ALREADY_EXISTS),
+            (wanted("no/name"), error_code::INVALID_TOPIC_EXCEPTION),
+            (wanted("__own"), error_code::INVALID_TOPIC_EXCEPTION),
+            (CreatableTopic { num_partitions: 0, ..wanted("a") }, error_code::INVALID_PARTITIONS),
+            (CreatableTopic { num_partitions: 10_001, ..wanted("a") }, error_code::INVALID_PARTITIONS),
+            (CreatableTopic { replication_factor: 0, ..wanted("a") }, error_code::INVALID_REPLICATION_FACTOR),
+            (CreatableTopic { replication_factor: 3, ..wanted("a") }, error_code::INVALID_REPLICATION_FACTOR),
+            (with(wanted("a"), "no.such.setting", "1"), error_code::INVALID_CONFIG),
+            (with(wanted("a"), "partitions", "7"), error_code::INVALID_CONFIG),
+            (with(wanted("a"), "retention.ms", "soon"), error_code::INVALID_CONFIG),
+            (with(wanted("a"), "segment.bytes", "18446744073709551615"), error_code::INVALID_CONFIG),
+            (with(wanted("a"), "message.timestamp.type", "LogAppendTime"), error_code::INVALID_CONFIG),
+        ];
+        for (topic, code) in cases {
+            let refused = make_one(&session, topic.clone());
+            assert_eq!(refused.error_code, code, "{topic:?}");
+            assert!(refused.error_message.is_some_and(|message| !message.is_empty()), "{topic:?}");
+            // Java's admin client throws on null.
+            assert_eq!(refused.configs, Some(Vec::new()), "{topic:?}");
+        }
+        assert_eq!(session.registry().names().len(), 1, "nothing else was made");
+    }
+
+    #[test]
+    fn more_replicas_than_there_are_can_be_taken_for_one() {
+        let limits = Limits { any_replication_factor: true, ..Limits::default() };
+        let session = Session::with_limits(&Broker::in_memory().unwrap(), limits);
+        let made = make_one(&session, CreatableTopic { replication_factor: 3, ..wanted("a") });
+        assert_eq!((made.error_code, made.replication_factor), (0, 1));
+        let refused = make_one(&session, CreatableTopic { replication_factor: 0, ..wanted("b") });
+        assert_eq!(refused.error_code, error_code::INVALID_REPLICATION_FACTOR);
+    }
+
+    #[test]
+    fn a_trial_makes_nothing_and_a_name_given_twice_is_made_by_neither() {
+        let session = Session::for_test(&Broker::in_memory().unwrap());
+        let request = CreateTopicsRequest { topics: vec![wanted("a")], validate_only: true, ..Default::default() };
+        let tried = run(create_topics(&session, request, 7)).expect("an answer").topics.remove(0);
+        assert_eq!((tried.error_code, tried.topic_id), (0, [0; 16]));
+        let made = make(&session, vec![wanted("b"), wanted("c"), wanted("b")]);
+        let codes: Vec<_> = made.iter().map(|topic| (topic.name.as_ref(), topic.error_code)).collect();
+        assert_eq!(codes, [("b", error_code::INVALID_REQUEST), ("c", 0)]);
+        assert_eq!(session.registry().names().len(), 1);
+    }
+
+    #[test]
+    fn partitions_can_be_assigned_to_the_one_broker_and_to_no_other() {
+        let session = Session::for_test(&Broker::in_memory().unwrap());
+        let assigned = |name, partitions: &[(i32, i32)]| CreatableTopic {
+            name,
+            num_partitions: -1,
+            replication_factor: -1,
+            assignments: partitions
+                .iter()
+                .map(|(partition_index, broker)| CreatableReplicaAssignment {
+                    partition_index: *partition_index,
+                    broker_ids: vec![*broker],
+                    ..Default::default()
+                })
+                .collect(),
+            ..Default::default()
+        };
+        let made = make_one(&session, assigned("a".into(), &[(1, 0), (0, 0)]));
+        assert_eq!((made.error_code, made.num_partitions), (0, 2));
+        for strange in [&[(0, 1)][..], &[(0, 0), (2, 0)], &[(0, 0), (0, 0)]] {
+            let refused = make_one(&session, assigned("b".into(), strange));
+            assert_eq!(refused.error_code, error_code::INVALID_REPLICA_ASSIGNMENT, "{strange:?}");
+        }
+        let both = CreatableTopic { num_partitions: 1, ..assigned("b".into(), &[(0, 0)]) };
+        assert_eq!(make_one(&session, both).error_code, error_code::INVALID_REQUEST);
+    }
+
+    #[test]
+    fn a_topic_is_deleted_by_name_or_id_and_made_anew_it_has_another_id() {
+        let session = Session::for_test(&Broker::in_memory().unwrap());
+        let by_name = |name| DeleteTopicState { name: Some(Cow::Borrowed(name)), ..Default::default() };
+        let by_id = |topic_id| DeleteTopicState { topic_id, ..Default::default() };
+        let first = make_one(&session, wanted("a")).topic_id;
+        assert_eq!(delete_all(&session, vec![by_name("a")]), [(0, Some("a".into()))]);
+        let second = make_one(&session, wanted("a")).topic_id;
+        assert!(first != second && first != [0; 16], "{first:?} {second:?}");
+        assert_eq!(delete_all(&session, vec![by_id(first)]), [(error_code::UNKNOWN_TOPIC_ID, None)]);
+        assert_eq!(delete_all(&session, vec![by_id(second)]), [(0, Some("a".into()))]);
+
+        let gone = delete_all(&session, vec![by_name("a"), by_name("b"), by_name("b"), by_id([0; 16])]);
+        let unknown = (error_code::UNKNOWN_TOPIC_OR_PARTITION, Some("a".into()));
+        let twice = (error_code::INVALID_REQUEST, Some("b".into()));
+        assert_eq!(gone, [unknown, twice, (error_code::INVALID_REQUEST, None)]);
+
+        make_one(&session, wanted("old"));
+        let request = DeleteTopicsRequest { topic_names: vec!["old".into()], ..Default::default() };
+        let deleted = run(delete_topics(&session, request, 1)).expect("an answer").responses;
+        assert_eq!((deleted[0].name.as_deref(), deleted[0].error_code), (Some("old"), 0));
+    }
+
+    #[test]
+    fn a_topic_grows_and_never_shrinks() {
+        let session = Session::for_test(&Broker::in_memory().unwrap());
+        make_one(&session, wanted("a"));
+        let grow = |name: &'static str, count, assignments, validate_only| {
+            let topic = CreatePartitionsTopic { name: name.into(), count, assignments, ..Default::default() };
+            let request = CreatePartitionsRequest { topics: vec![topic], validate_only, ..Default::default() };
+            let grown = run(create_partitions(&session, request, 3)).expect("an answer").results.remove(0);
+            (grown.error_code, session.topic("a").unwrap().config().partitions)
+        };
+        let on = |brokers: &[i32]| {
+            let one = |broker: &i32| CreatePartitionsAssignment { broker_ids: vec![*broker], ..Default::default() };
+            Some(brokers.iter().map(one).collect())
+        };
+        assert_eq!(grow("a", 3, None, true), (0, 1));
+        assert_eq!(grow("a", 3, None, false), (0, 3));
+        assert_eq!(grow("a", 3, None, false), (error_code::INVALID_PARTITIONS, 3));
+        assert_eq!(grow("a", 2, None, false), (error_code::INVALID_PARTITIONS, 3));
+        assert_eq!(grow("a", -1, None, false), (error_code::INVALID_PARTITIONS, 3));
+        assert_eq!(grow("b", 2, None, false), (error_code::UNKNOWN_TOPIC_OR_PARTITION, 3));
+        assert_eq!(grow("a", 5, on(&[0]), false), (error_code::INVALID_REPLICA_ASSIGNMENT, 3));
+        assert_eq!(grow("a", 5, on(&[0, 1]), false), (error_code::INVALID_REPLICA_ASSIGNMENT, 3));
+        assert_eq!(grow("a", 5, on(&[0, 0]), false), (0, 5));
+    }
+}

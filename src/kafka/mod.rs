@@ -1,0 +1,20 @@
+//! Kafka's protocol, without sockets: decodes a request, runs it against the broker and encodes the response.
+//!
+//! A request becomes the same broker calls that an in-process client makes, so both kinds of client share topics,
+//! offsets and groups. [`docs::kafka`](crate::docs::kafka) describes the Kafka listener for users.
+
+pub(crate) mod protocol;
+pub(crate) mod cluster_view;
+pub(crate) mod leader_view;
+pub(crate) mod context;
+pub(crate) mod group;
+pub(crate) mod authorize;
+pub(crate) mod resolve;
+pub(crate) mod txn;
+pub(crate) mod handlers;
+pub mod fault;
+#[cfg(test)]
+mod tests;
+pub(crate) mod framing;
+#[cfg(feature = "cli")]
+pub mod client;

@@ -1,0 +1,425 @@
+//! Random lives of one group with members of all kinds: clients of the classic protocol, eager and cooperative, clients
+//! of KIP-848's, and consumers of this process; each seen by what it believes to be its own.
+//!
+//! What fails here in the field: two members work on one partition (P10); a partition that nobody reads; clients that
+//! join round and round; one that was taken out and still commits. A seed that fails is printed, with the shortest way
+//! there.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
+
+use crate::broker::Broker;
+use crate::broker::group::offsets::{Commit, Note};
+use crate::clients::consumer::Consumer;
+use crate::common::config::Start;
+use crate::common::types::{Timestamp, TopicId};
+use crate::platform::time::Clock;
+
+use crate::kafka::group::classic::{Caller, Client, Joining, Refusal, Ticket};
+use crate::kafka::group::consumer_protocol::{Beat, Fence};
+use crate::kafka::group::registry::{ClientGroup, ClientGroups};
+use crate::kafka::protocol::messages::consumer_protocol::{
+    ConsumerProtocolAssignment, ConsumerProtocolSubscription, TopicPartition as OfTopic,
+};
+use crate::kafka::protocol::wire::{Field, Reader, Writer};
+
+type Places = BTreeSet<(String, u32)>;
+
+/// A client of the classic protocol, as far as it goes wrong.
+struct Classic {
+    group: Arc<ClientGroup>,
+    name: String,
+    protocol: &'static str,
+    id: String,
+    generation: i32,
+    at: At,
+    /// What it works on.
+    owned: Places,
+}
+
+enum At {
+    Out,
+    Joining(Ticket),
+    Syncing(Ticket),
+    Member,
+}
+
+impl Classic {
+    fn new(group: &Arc<ClientGroup>, seat: usize, protocol: &'static str) -> Self {
+        let (name, id) = (format!("c{seat}"), String::new());
+        Self { group: Arc::clone(group), name, protocol, id, generation: -1, at: At::Out, owned: Places::new() }
+    }
+
+    fn is_eager(&self) -> bool {
+        self.protocol != "cooperative-sticky"
+    }
+
+    fn take_step(&mut self, given: &mut u32) {
+        match &self.at {
+            At::Out => self.join(given),
+            At::Joining(ticket) => match self.group.with(|state, _| state.classic.joined(ticket)) {
+                None => {}
+                Some(Err(refusal)) => self.refused(refusal),
+                Some(Ok(joined)) => {
+                    assert_eq!(joined.leader, "", "the server leads");
+                    (self.id, self.generation) = (joined.member, joined.generation);
+                    let caller = Caller { member: &self.id, instance: None, generation: self.generation };
+                    let synced = self.group.with(|state, now| state.classic.sync(now, caller, None, BTreeMap::new()));
+                    match synced {
+                        Ok(ticket) => self.at = At::Syncing(ticket),
+                        Err(refusal) => self.refused(refusal),
+                    }
+                }
+            },
+            At::Syncing(ticket) => match self.group.with(|state, _| state.classic.synced(ticket)) {
+                None => {}
+                Some(Err(refusal)) => self.refused(refusal),
+                Some(Ok(share)) => {
+                    let share = read_share(&share);
+                    let gives_up = self.owned.iter().any(|place| !share.contains(place));
+                    self.owned = share;
+                    self.at = if gives_up { At::Out } else { At::Member };
+                }
+            },
+            At::Member => {
+                let caller = Caller { member: &self.id, instance: None, generation: self.generation };
+                if let Err(refusal) = self.group.with(|state, now| state.classic.heartbeat(now, caller)) {
+                    self.refused(refusal);
+                }
+            }
+        }
+    }
+
+    fn join(&mut self, given: &mut u32) {
+        if self.is_eager() {
+            self.owned.clear();
+        }
+        *given += 1;
+        let subscription = ConsumerProtocolSubscription {
+            topics: vec!["orders".into(), "bills".into()],
+            owned_partitions: self
+                .owned
+                .iter()
+                .map(|(topic, partition)| OfTopic {
+                    topic: topic.clone().into(),
+                    partitions: vec![partition.cast_signed()],
+                    ..Default::default()
+                })
+                .collect(),
+            ..Default::default()
+        };
+        let mut metadata = Writer::new();
+        metadata.i16(1);
+        subscription.write_field(&mut metadata, 1);
+        let mut joining = Joining {
+            member: self.id.clone(),
+            fresh: format!("{}-{given}", self.name),
+            instance: None,
+            asks_twice: true,
+            client: Client::default(),
+            session_timeout: SESSION,
+            rebalance_timeout: REBALANCE,
+            initial_delay: Duration::ZERO,
+            protocol_type: "consumer".into(),
+            protocols: vec![(self.protocol.into(), metadata.finish().to_vec())],
+            topics: ["orders".into(), "bills".into()].into(),
+        };
+        let joined = self.group.with(|state, now| {
+            state.prepare(&mut joining).expect("no queue has the group");
+            state.classic.join(now, joining)
+        });
+        match joined {
+            Ok(ticket) => self.at = At::Joining(ticket),
+            Err(Refusal::MemberIdRequired(id)) => self.id = id,
+            Err(refusal) => self.refused(refusal),
+        }
+    }
+
+    fn refused(&mut self, refusal: Refusal) {
+        if refusal != Refusal::RebalanceInProgress {
+            // What it had is lost.
+            self.owned.clear();
+            self.id.clear();
+        }
+        self.at = At::Out;
+    }
+
+    fn leave(&mut self) {
+        let _ = self.group.with(|state, now| state.classic.leave(now, &self.id, None));
+        self.refused(Refusal::UnknownMember);
+    }
+
+    /// What it owns by the word of the group: one that was taken out may still think so.
+    fn owns(&self) -> Places {
+        let is_member = self.group.with(|state, _| state.classic.members().any(|(id, _)| id == self.id));
+        if is_member { self.owned.clone() } else { Places::new() }
+    }
+}
+
+/// A client of KIP-848's protocol.
+struct Modern {
+    group: Arc<ClientGroup>,
+    id: String,
+    epoch: i32,
+    owned: BTreeSet<(TopicId, u32)>,
+    /// What it was told. It goes on with what it has until its next step.
+    told: Option<BTreeSet<(TopicId, u32)>>,
+}
+
+impl Modern {
+    fn take_step(&mut self) {
+        let joins = self.epoch == 0;
+        let has_news = self.told.is_some();
+        self.owned = self.told.take().unwrap_or_else(|| std::mem::take(&mut self.owned));
+        let beat = Beat {
+            member: self.id.clone(),
+            epoch: self.epoch,
+            instance: None,
+            client: Client::default(),
+            rebalance_timeout: joins.then_some(REBALANCE),
+            topics: joins.then(|| ["orders".into(), "bills".into()].into()),
+            assignor: None,
+            owned: (joins || has_news).then(|| self.owned.clone()),
+        };
+        match self.group.beat(beat).expect("no queue has the group") {
+            Ok(heard) => {
+                (self.epoch, self.told) = (heard.epoch, heard.share);
+            }
+            Err(Fence::UnknownMember | Fence::Epoch) => self.forget(),
+            Err(fence) => panic!("{fence:?}"),
+        }
+    }
+
+    fn leave(&mut self) {
+        let _ = self.group.with(|state, _| state.modern.leave(&self.id, true));
+        self.forget();
+    }
+
+    fn forget(&mut self) {
+        (self.epoch, self.owned, self.told) = (0, BTreeSet::new(), None);
+    }
+}
+
+const SESSION: Duration = Duration::from_secs(10);
+const REBALANCE: Duration = Duration::from_secs(20);
+const SEATS: usize = 3;
+/// Rounds of a second each without a change: whoever has something to hear has heard it.
+const QUIET: u32 = 8;
+
+/// Who does something: the seats of each kind.
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Classic(usize),
+    Modern(usize),
+    Consumer(usize),
+    LeaveClassic(usize),
+    LeaveModern(usize),
+    LeaveConsumer(usize),
+    /// One that is silent commits, too.
+    Commit(usize),
+    Pass(u64),
+    Grow,
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        20 => (0..SEATS).prop_map(Step::Classic),
+        5 => (0..SEATS).prop_map(Step::Modern),
+        5 => (0..SEATS).prop_map(Step::Consumer),
+        1 => (0..SEATS).prop_map(Step::LeaveClassic),
+        1 => (0..SEATS).prop_map(Step::LeaveModern),
+        1 => (0..SEATS).prop_map(Step::LeaveConsumer),
+        4 => (0..SEATS).prop_map(Step::Commit),
+        3 => (1..11_u64).prop_map(Step::Pass),
+        1 => Just(Step::Grow),
+    ]
+}
+
+struct World {
+    broker: Broker,
+    clock: Clock,
+    all: Arc<ClientGroups>,
+    classics: Vec<Classic>,
+    moderns: Vec<Modern>,
+    consumers: Vec<Option<Consumer>>,
+    given: u32,
+    partitions: u32,
+    counts: BTreeMap<&'static str, u32>,
+}
+
+impl World {
+    fn new(protocols: [&'static str; SEATS]) -> Self {
+        let clock = Clock::manual(Timestamp(0));
+        let broker =
+            Broker::builder().fs(crate::platform::fs::Simulated::memory()).data_dir("/memory").min_free_bytes(0);
+        let broker = broker.clock(clock.clone()).open().expect("a broker");
+        broker.topic("orders").partitions(4).create().expect("a topic");
+        broker.topic("bills").partitions(1).create().expect("a topic");
+        let all = ClientGroups::for_test(&broker);
+        broker.all_groups().prepare_store().expect("there is room");
+        let group = all.find_or_make("billing").expect("the broker coordinates");
+        let classics = protocols.iter().enumerate().map(|(seat, name)| Classic::new(&group, seat, name)).collect();
+        let modern = |seat| Modern {
+            group: Arc::clone(&group),
+            id: format!("m{seat}"),
+            epoch: 0,
+            owned: BTreeSet::new(),
+            told: None,
+        };
+        let moderns = (0..SEATS).map(modern).collect();
+        let consumers = (0..SEATS).map(|_| None).collect();
+        Self { broker, clock, all, classics, moderns, consumers, given: 0, partitions: 4, counts: BTreeMap::new() }
+    }
+
+    fn take(&mut self, step: Step) {
+        match step {
+            Step::Classic(seat) => self.classics[seat].take_step(&mut self.given),
+            Step::Modern(seat) => self.moderns[seat].take_step(),
+            Step::Consumer(seat) => {
+                let build = || self.broker.consumer("billing", Start::Earliest).topics(["orders", "bills"]).build();
+                let consumer = self.consumers[seat].get_or_insert_with(|| build().expect("a guest has no say"));
+                consumer.poll(Duration::ZERO).expect("a member, or one again");
+            }
+            Step::LeaveClassic(seat) => self.classics[seat].leave(),
+            Step::LeaveModern(seat) => self.moderns[seat].leave(),
+            Step::LeaveConsumer(seat) => self.consumers[seat] = None,
+            Step::Commit(seat) => self.commit(seat),
+            Step::Pass(seconds) => {
+                self.clock.advance(Duration::from_secs(seconds));
+                self.all.tick();
+            }
+            Step::Grow => {
+                self.partitions = (self.partitions + 1).min(7);
+                let partitions = self.partitions;
+                let orders = self.broker.topic("orders").open().expect("it is there");
+                orders.alter(|config| config.partitions = partitions).expect("more than before");
+            }
+        }
+        self.compare();
+    }
+
+    fn commit(&mut self, seat: usize) {
+        let client = &self.classics[seat];
+        let orders = self.broker.topic("orders").open().expect("it is there").id();
+        let Some((_, partition)) = client.owned.iter().find(|(topic, _)| topic == "orders") else { return };
+        let notes = [Note::from(Commit { topic: orders, partition: *partition, offset: 0 })];
+        let caller = Caller { member: &client.id, instance: None, generation: client.generation };
+        let committed = client.group.commit(caller, &notes).expect("there is room");
+        if client.owns().is_empty() {
+            assert!(committed.is_err(), "{} is no member, and commits", client.name);
+            *self.counts.entry("refused commits").or_default() += 1;
+        } else if let Ok((_, codes)) = committed {
+            assert_eq!(codes, [0], "{} owns what it commits for", client.name);
+            *self.counts.entry("commits").or_default() += 1;
+        }
+    }
+
+    fn owners(&self) -> BTreeMap<(String, u32), Vec<String>> {
+        let mut owners: BTreeMap<(String, u32), Vec<String>> = BTreeMap::new();
+        let mut own = |places: Places, name: &str| {
+            places.into_iter().for_each(|place| owners.entry(place).or_default().push(name.into()));
+        };
+        self.classics.iter().for_each(|client| own(client.owns(), &client.name));
+        let names = self.broker.registry().names_with_ids();
+        let named = |(id, partition): &(TopicId, u32)| {
+            let (name, _) = names.iter().find(|(_, listed)| listed == id).expect("no topic goes");
+            (name.to_string(), *partition)
+        };
+        for client in &self.moderns {
+            let is_member = client.group.with(|state, _| state.modern.members().any(|(id, _)| id == client.id));
+            if is_member {
+                own(client.owned.iter().map(named).collect(), &client.id);
+            }
+        }
+        let live = self.broker.all_groups().live("billing").map(|live| live.describe().members).unwrap_or_default();
+        for (seat, consumer) in self.consumers.iter().enumerate() {
+            let Some(consumer) = consumer else { continue };
+            if live.iter().any(|member| Some(member.id.to_string()) == consumer.member_id()) {
+                let places = consumer.positions().into_iter();
+                own(places.map(|(place, _)| (place.topic.to_string(), place.partition)).collect(), &format!("p{seat}"));
+            }
+        }
+        owners
+    }
+
+    /// P10: whatever anybody believes, no partition has two owners.
+    fn compare(&mut self) {
+        for (place, owners) in self.owners() {
+            assert!(owners.len() < 2, "{place:?} is read by {owners:?}");
+        }
+    }
+
+    /// Everybody who is here goes on as clients do, and the group comes to rest with every partition read.
+    fn settle(&mut self) {
+        let mut quiet = 0;
+        for round in 0..200 {
+            let before = self.owners();
+            for seat in 0..SEATS {
+                // Several steps of a join are taken before the next second.
+                (0..4).for_each(|_| self.take(Step::Classic(seat)));
+                self.take(Step::Modern(seat));
+                self.take(Step::Consumer(seat));
+            }
+            self.take(Step::Pass(1));
+            quiet = if self.owners() == before { quiet + 1 } else { 0 };
+            if quiet == QUIET {
+                let generation = |client: &Classic| client.group.with(|state, _| state.classic.generation());
+                let owners = self.owners();
+                assert_eq!(owners.len() as u32, self.partitions + 1, "{owners:?}");
+                assert!(self.classics.iter().all(|client| matches!(client.at, At::Member)), "somebody still joins");
+                assert!(self.classics.iter().all(|client| client.generation == generation(client)));
+                *self.counts.entry("rounds").or_default() += round + 1 - quiet;
+                return;
+            }
+        }
+        panic!("it does not come to rest: {:?}", self.owners());
+    }
+}
+
+fn read_share(bytes: &[u8]) -> Places {
+    let mut reader = Reader::new(bytes);
+    let version = reader.i16().expect("a version");
+    let share = ConsumerProtocolAssignment::read_field(&mut reader, version).expect("an assignment");
+    let topic = |topic: OfTopic<'_>| {
+        let name = topic.topic.into_owned();
+        topic.partitions.into_iter().map(move |partition| (name.clone(), partition.cast_unsigned()))
+    };
+    share.assigned_partitions.into_iter().flat_map(topic).collect()
+}
+
+#[allow(clippy::print_stdout, reason = "the seed of a run that fails is to be seen")]
+fn live(seed: u64, protocols: [&'static str; SEATS]) {
+    println!("seed {seed}");
+    let mut bytes = [0; 32];
+    bytes[..8].copy_from_slice(&u64::to_le_bytes(seed));
+    let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &bytes);
+    let config = Config { cases: 40, failure_persistence: None, max_shrink_iters: 500, ..Config::default() };
+    let counts = std::cell::RefCell::new(BTreeMap::<&str, u32>::new());
+    let outcome = TestRunner::new_with_rng(config, rng).run(&vec(step(), 1..200), |steps| {
+        let mut world = World::new(protocols);
+        steps.into_iter().for_each(|step| world.take(step));
+        world.settle();
+        world.counts.iter().for_each(|(what, count)| *counts.borrow_mut().entry(what).or_default() += count);
+        Ok(())
+    });
+    println!("{:?}", counts.borrow());
+    if let Err(failure) = outcome {
+        panic!("seed {seed}: {failure}");
+    }
+    assert!(["commits", "refused commits"].iter().all(|what| counts.borrow().contains_key(what)));
+}
+
+#[test]
+fn eager_clients_and_others_share_a_group() {
+    live(1, ["range"; SEATS]);
+}
+
+#[test]
+fn cooperative_clients_and_others_share_a_group() {
+    live(2, ["cooperative-sticky"; SEATS]);
+}

@@ -1,0 +1,711 @@
+//! Records from Kafka's clients and back to them: what other brokers got wrong first, and what strangers may send.
+//!
+//! Handlers are called without a socket. What fails in the field is a client that stops for good, reads a record twice,
+//! or never sees one again.
+
+use std::borrow::Cow;
+use std::future::{Future, pending};
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
+
+use proptest::prelude::*;
+
+use crate::batch::compression::packed::{CODECS, pack};
+use crate::batch::header::{
+    ATTRIBUTES_AT, BASE_OFFSET_AT, BatchHeader, CRC_AT, Compression, LAST_OFFSET_DELTA_AT, MAGIC_AT, RECORDS_COUNT_AT,
+    crc_of, put_field,
+};
+use crate::batch::{BatchBuilder, ProducerStamp};
+use crate::broker::Broker;
+use crate::broker::auth::principal::Principal;
+use crate::common::config::{CleanupPolicy, Start, TopicConfig};
+use crate::common::record::Record;
+use crate::common::types::{Timestamp, TopicId};
+use crate::kafka::context::testing::run;
+use crate::kafka::context::{Host, Limits, Peer, PortSettings, Served, Session, Task};
+use crate::kafka::handlers::fetch::fetch;
+use crate::kafka::handlers::init_producer_id::init_producer_id;
+use crate::kafka::handlers::list_offsets::{delete_records, list_offsets, offset_for_leader_epoch};
+use crate::kafka::handlers::produce::produce;
+use crate::kafka::protocol::error_code;
+use crate::kafka::protocol::messages::fetch::{
+    FetchPartition, FetchRequest, FetchResponse, FetchTopic, PartitionData, ReplicaState,
+};
+use crate::kafka::protocol::messages::offsets::{
+    DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic, ListOffsetsPartition, ListOffsetsRequest,
+    ListOffsetsTopic, OffsetForLeaderEpochRequest, OffsetForLeaderPartition, OffsetForLeaderTopic,
+};
+use crate::kafka::protocol::messages::produce::{
+    PartitionProduceData, PartitionProduceResponse, ProduceRequest, TopicProduceData,
+};
+use crate::kafka::protocol::messages::producers::InitProducerIdRequest;
+use crate::kafka::protocol::wire::{Message, Writer};
+use crate::log::cursor::Committed;
+use crate::net::security::auth_state::Standing;
+use crate::platform::fs::Simulated;
+use crate::platform::time::Clock;
+
+pub(crate) fn broker() -> Broker {
+    let broker = Broker::in_memory().expect("opens");
+    broker.topic("t").create().expect("created");
+    broker
+}
+
+/// A batch of these values, the first of which has the timestamp 1000, the next 1001.
+pub(crate) fn batch_by(producer: ProducerStamp, values: &[&str]) -> Vec<u8> {
+    let mut batch = BatchBuilder::new();
+    batch.stamp(producer);
+    for (time, value) in (1000..).zip(values) {
+        batch.push(&Record::new(*value).key("k"), Timestamp(time)).expect("it fits");
+    }
+    batch.take()
+}
+
+fn batch(values: &[&str]) -> Vec<u8> {
+    batch_by(ProducerStamp::NONE, values)
+}
+
+pub(crate) fn produce_to<'a>(topic: &'a str, batches: &[(i32, &'a [u8])]) -> ProduceRequest<'a> {
+    let data = |&(index, records): &(i32, &'a [u8])| PartitionProduceData {
+        index,
+        records: Some(records),
+        ..Default::default()
+    };
+    let partition_data = batches.iter().map(data).collect();
+    let topic_data = vec![TopicProduceData { name: Cow::Borrowed(topic), partition_data, ..Default::default() }];
+    ProduceRequest { acks: -1, topic_data, ..Default::default() }
+}
+
+/// Asks for an id as a producer does that is not transactional.
+fn idempotent() -> InitProducerIdRequest<'static> {
+    InitProducerIdRequest { transactional_id: None, ..Default::default() }
+}
+
+/// Sends one batch to partition 0.
+fn send(session: &Session, topic: &str, records: &[u8]) -> PartitionProduceResponse<'static> {
+    let response = run(produce(session, produce_to(topic, &[(0, records)]), 9)).expect("an answer");
+    response.responses[0].partition_responses[0].clone()
+}
+
+/// What came of a batch: its first offset, or the code.
+fn sent(session: &Session, topic: &str, records: &[u8]) -> Result<i64, i16> {
+    let answer = send(session, topic, records);
+    if answer.error_code == 0 { Ok(answer.base_offset) } else { Err(answer.error_code) }
+}
+
+pub(crate) fn fetch_from<'a>(topic: &'a str, places: &[(i32, i64)]) -> FetchRequest<'a> {
+    let partition = |&(partition, fetch_offset): &(i32, i64)| FetchPartition {
+        partition,
+        fetch_offset,
+        partition_max_bytes: 1 << 20,
+        ..Default::default()
+    };
+    let partitions = places.iter().map(partition).collect();
+    let topics = vec![FetchTopic { topic: Cow::Borrowed(topic), partitions, ..Default::default() }];
+    FetchRequest { min_bytes: 1, max_wait_ms: 500, topics, ..Default::default() }
+}
+
+fn fetched(session: &Session, request: FetchRequest<'_>) -> Vec<PartitionData<'static>> {
+    let response = run(fetch(session, request, 12)).expect("an answer");
+    response.responses.into_iter().flat_map(|topic| topic.partitions).collect()
+}
+
+fn fetched_from(session: &Session, offset: i64) -> PartitionData<'static> {
+    fetched(session, fetch_from("t", &[(0, offset)])).remove(0)
+}
+
+// ── Produce ──
+
+#[test]
+fn a_batch_comes_back_byte_for_byte_compressed_or_not() {
+    let broker = broker();
+    let session = Session::for_test(&broker);
+    let plain = batch(&["a", "b", "c"]);
+    let mut all = Vec::new();
+    for (base, codec) in (0..).step_by(3).zip(CODECS) {
+        let mut bytes = pack(&plain, codec);
+        assert_eq!(sent(&session, "t", &bytes), Ok(base));
+        put_field(&mut bytes, BASE_OFFSET_AT, base.to_be_bytes());
+        all.extend(bytes);
+    }
+    let answer = fetched_from(&session, 0);
+    assert_eq!(answer.records.to_vec(), all);
+    // Trap 9: records, not batches.
+    assert_eq!((answer.high_watermark, answer.last_stable_offset, answer.log_start_offset), (12, 12, 0));
+}
+
+#[test]
+fn a_request_for_many_partitions_is_answered_for_each_in_its_place() {
+    let broker = Broker::in_memory().expect("opens");
+    broker.topic("many").partitions(3).create().expect("created");
+    let session = Session::for_test(&broker);
+    let good = batch(&["a"]);
+    let mut bad = good.clone();
+    *bad.last_mut().expect("a byte") ^= 1;
+    let request = produce_to("many", &[(2, &good), (0, &bad), (7, &good), (-1, &good), (0, &good), (0, &good)]);
+    let response = run(produce(&session, request, 9)).expect("an answer");
+    let answers: Vec<_> = response.responses[0]
+        .partition_responses
+        .iter()
+        .map(|one| (one.index, one.error_code, one.base_offset))
+        .collect();
+    let unknown = error_code::UNKNOWN_TOPIC_OR_PARTITION;
+    let corrupt = error_code::CORRUPT_MESSAGE;
+    assert_eq!(answers, [(2, 0, 0), (0, corrupt, -1), (7, unknown, -1), (-1, unknown, -1), (0, 0, 0), (0, 0, 1)]);
+    let topic = broker.topic("many").open().expect("opens");
+    assert!(topic.metrics().iter().all(|partition| partition.durable_end == partition.log_end), "acks = all is synced");
+}
+
+#[test]
+fn acks_say_whether_there_is_an_answer_and_other_numbers_store_nothing() {
+    let broker = broker();
+    let session = Session::for_test(&broker);
+    let records = batch(&["a"]);
+    let with = |acks| ProduceRequest { acks, ..produce_to("t", &[(0, &records)]) };
+    assert_eq!(run(produce(&session, with(0), 9)), None);
+    let one = run(produce(&session, with(1), 9)).expect("an answer");
+    assert_eq!(one.responses[0].partition_responses[0].base_offset, 1, "the first was stored too");
+    let two = run(produce(&session, with(2), 9)).expect("an answer");
+    assert_eq!(two.responses[0].partition_responses[0].error_code, error_code::INVALID_REQUIRED_ACKS);
+    assert_eq!(broker.topic("t").open().expect("opens").offsets(0).expect("there"), 0..2);
+}
+
+#[test]
+fn acks_all_mean_the_disk_also_where_no_thread_is_left_to_wait_for_it() {
+    let broker = broker();
+    let session = on(&broker, Patient { is_busy: true });
+    let records = batch(&["a"]);
+    let mut sending = pin!(produce(&session, produce_to("t", &[(0, &records)]), 9));
+    // The broker's flush thread does it.
+    while sending.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+        std::thread::yield_now();
+    }
+    let metrics = broker.topic("t").open().expect("opens").metrics();
+    assert_eq!((metrics[0].durable_end, metrics[0].log_end), (1, 1));
+}
+
+#[test]
+fn records_because_of_which_a_batch_is_refused_are_named() {
+    let broker = Broker::in_memory().expect("opens");
+    let config = TopicConfig { cleanup_policy: CleanupPolicy::Compact, ..Default::default() };
+    broker.topic("compact").config(config).create().expect("created");
+    let session = Session::for_test(&broker);
+    let mut mixed = BatchBuilder::new();
+    for n in 0..7 {
+        let record = Record::new("value");
+        mixed.push(&if n % 3 == 1 { record } else { record.key("k") }, Timestamp(0)).expect("it fits");
+    }
+    let mixed = mixed.take();
+    for batch in CODECS.iter().map(|codec| pack(&mixed, *codec)).chain([mixed.clone()]) {
+        let answer = send(&session, "compact", &batch);
+        let named: Vec<i32> = answer.record_errors.iter().map(|record| record.batch_index).collect();
+        assert_eq!((answer.error_code, named), (error_code::INVALID_RECORD, vec![1, 4]));
+    }
+}
+
+/// The expected values are those of Kafka's `LogValidator`.
+#[test]
+fn records_outside_the_timestamp_limits_are_named_and_their_batch_is_rejected() {
+    let broker = Broker::builder().in_memory().clock(Clock::manual(Timestamp(10_000))).open().expect("opens");
+    let topic = broker.topic("t").timestamp_before_max(Duration::from_secs(2));
+    let topic = topic.timestamp_after_max(Duration::from_secs(1)).create().expect("created");
+    let session = Session::for_test(&broker);
+    let cases: [(&[i64], &[i32]); 5] = [
+        (&[8_000, -1, 11_000], &[]),
+        (&[-1], &[]),
+        (&[10_000, 11_001], &[1]),
+        (&[-1, 10_000, 7_999, -1], &[2]),
+        (&[-2, 10_000, 10_000_000], &[0, 2]),
+    ];
+    for (timestamps, invalid) in cases {
+        let mut plain = BatchBuilder::new();
+        for timestamp in timestamps {
+            plain.push(&Record::new("v"), Timestamp(*timestamp)).expect("it fits");
+        }
+        let plain = plain.take();
+        for batch in CODECS.iter().map(|codec| pack(&plain, *codec)).chain([plain.clone()]) {
+            let end = topic.offsets(0).expect("there").end;
+            let answer = send(&session, "t", &batch);
+            let named: Vec<i32> = answer.record_errors.iter().map(|record| record.batch_index).collect();
+            let code = if invalid.is_empty() { 0 } else { error_code::INVALID_TIMESTAMP };
+            assert_eq!((answer.error_code, &named[..]), (code, invalid), "{timestamps:?}");
+            assert_eq!(topic.offsets(0).expect("there").end > end, invalid.is_empty());
+        }
+    }
+}
+
+#[test]
+fn what_can_never_be_stored_has_a_code_that_says_so() {
+    let broker = Broker::in_memory().expect("opens");
+    broker.topic("small").max_message_bytes(1024).create().expect("created");
+    let config = TopicConfig { cleanup_policy: CleanupPolicy::Compact, ..Default::default() };
+    broker.topic("compact").config(config).create().expect("created");
+    let session = Session::for_test(&broker);
+    let mut keyless = BatchBuilder::new();
+    keyless.push(&Record::new("a"), Timestamp(0)).expect("it fits");
+    let mut old = batch(&["a"]);
+    put_field(&mut old, MAGIC_AT, [1]);
+    assert_eq!(sent(&session, "small", &batch(&["x".repeat(1000).as_str()])), Err(error_code::MESSAGE_TOO_LARGE));
+    assert_eq!(sent(&session, "compact", &keyless.take()), Err(error_code::INVALID_RECORD));
+    assert_eq!(sent(&session, "compact", &batch(&["a"])), Ok(0));
+    assert_eq!(sent(&session, "small", &old), Err(error_code::UNSUPPORTED_FOR_MESSAGE_FORMAT));
+    assert_eq!(sent(&session, "small", &[]), Err(error_code::CORRUPT_MESSAGE));
+    assert_eq!(sent(&session, "nobody", &batch(&["a"])), Err(error_code::UNKNOWN_TOPIC_OR_PARTITION));
+    assert!(send(&session, "small", &old).error_message.expect("words").contains("magic 1"));
+    // A bad name, and the broker's own topics.
+    for name in ["../etc", "a b", "__offsets"] {
+        assert!(sent(&session, name, &batch(&["a"])).is_err(), "{name}");
+        broker.topic(name).open().expect_err("it was made");
+    }
+}
+
+/// librdkafka and sarama have had versions that read zstd's bytes as plain records.
+#[test]
+fn a_client_too_old_for_zstd_neither_sends_nor_gets_it() {
+    let broker = broker();
+    let session = Session::for_test(&broker);
+    let plain = batch(&["a"]);
+    let zstd = pack(&plain, Compression::Zstd);
+    let sent = |version, records| {
+        let response = run(produce(&session, produce_to("t", &[(0, records)]), version)).expect("an answer");
+        response.responses[0].partition_responses[0].error_code
+    };
+    assert_eq!(sent(6, &zstd), error_code::UNSUPPORTED_COMPRESSION_TYPE);
+    assert_eq!((sent(6, &plain), sent(7, &zstd)), (0, 0));
+    let got = |version, offset| {
+        let response = run(fetch(&session, fetch_from("t", &[(0, offset)]), version)).expect("an answer");
+        let partition = &response.responses[0].partitions[0];
+        (partition.error_code, partition.records.iter().count())
+    };
+    assert_eq!((got(9, 0), got(9, 1)), ((0, 1), (error_code::UNSUPPORTED_COMPRESSION_TYPE, 0)));
+    assert_eq!(got(10, 0), (0, 2));
+}
+
+#[test]
+fn what_a_request_has_to_unpack_is_bounded_whatever_its_partitions() {
+    let broker = Broker::in_memory().expect("opens");
+    broker.topic("many").partitions(3).create().expect("created");
+    let limits = Limits { unpacked_bytes: 150_000, ..Limits::default() };
+    let session = Session::with_limits(&broker, limits);
+    let plain = batch(&["x".repeat(100_000).as_str()]);
+    let packed = pack(&plain, Compression::Zstd);
+    let request = produce_to("many", &[(0, &packed), (1, &packed), (2, &plain)]);
+    let response = run(produce(&session, request, 9)).expect("an answer");
+    let codes: Vec<_> = response.responses[0].partition_responses.iter().map(|one| one.error_code).collect();
+    assert_eq!(codes, [0, error_code::MESSAGE_TOO_LARGE, 0]);
+}
+
+#[test]
+fn a_partition_that_is_named_again_in_a_fetch_is_not_read_again() {
+    let broker = broker();
+    let session = Session::for_test(&broker);
+    assert_eq!(sent(&session, "t", &batch(&["a"])), Ok(0));
+    let answers = fetched(&session, fetch_from("t", &[(0, 0), (0, 0)]));
+    let answers: Vec<_> = answers.iter().map(|one| (one.error_code, one.records.iter().count())).collect();
+    assert_eq!(answers, [(0, 1), (error_code::INVALID_REQUEST, 0)]);
+}
+
+#[test]
+fn an_idempotent_producer_s_batch_is_stored_once_also_over_a_restart() {
+    let fs = Simulated::memory();
+    let open = || Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0).open().expect("opens");
+    let first = open();
+    first.topic("t").create().expect("created");
+    let session = Session::for_test(&first);
+    let id = run(init_producer_id(&session, idempotent(), 0)).expect("an answer").producer_id;
+    let by = |epoch, base_sequence| batch_by(ProducerStamp { id, epoch, base_sequence }, &["a", "b"]);
+    for base in (0..12).step_by(2) {
+        assert_eq!(sent(&session, "t", &by(0, base)), Ok(base.into()));
+    }
+    let check = |session: &Session| {
+        // The last five, with the offsets that they have; what was before them is out of order.
+        for base in (2..12).step_by(2) {
+            assert_eq!(sent(session, "t", &by(0, base)), Ok(base.into()), "sent again");
+        }
+        assert_eq!(sent(session, "t", &by(0, 0)), Err(error_code::OUT_OF_ORDER_SEQUENCE_NUMBER));
+        assert_eq!(sent(session, "t", &by(0, 14)), Err(error_code::OUT_OF_ORDER_SEQUENCE_NUMBER), "a gap");
+    };
+    check(&session);
+    drop(session);
+    first.close(Duration::from_secs(5)).expect("closed");
+
+    let second = open();
+    let session = Session::for_test(&second);
+    check(&session);
+    assert_eq!(sent(&session, "t", &by(1, 0)), Ok(12), "a new epoch begins at 0");
+    assert_eq!(sent(&session, "t", &by(0, 12)), Err(error_code::INVALID_PRODUCER_EPOCH));
+    let other = run(init_producer_id(&session, idempotent(), 4)).expect("an answer");
+    assert!(other.producer_id != id && other.producer_epoch == 0, "{other:?}");
+}
+
+#[test]
+fn tombstones_repeated_header_names_and_their_order_come_through() {
+    let broker = broker();
+    let session = Session::for_test(&broker);
+    let mut batch = BatchBuilder::new();
+    let many = Record::new("").key("").header("h", "2").header("a", "x").header("h", "1");
+    for record in [Record::tombstone("k"), many, Record::tombstone("k").header("h", "x")] {
+        batch.push(&record, Timestamp(7)).expect("it fits");
+    }
+    assert_eq!(sent(&session, "t", &batch.take()), Ok(0));
+    let mut consumer = broker.topic("t").open().expect("opens").consumer(Start::Earliest).build().expect("a consumer");
+    let read = consumer.poll(Duration::ZERO).expect("a poll").expect("three records");
+    let seen: Vec<_> =
+        read.iter().map(|record| (record.key(), record.is_tombstone(), record.headers().len())).collect();
+    assert_eq!(seen, [(Some(&b"k"[..]), true, 0), (Some(b""), false, 3), (Some(b"k"), true, 1)]);
+    let names: Vec<_> = read.iter().flat_map(|record| record.headers().map(|h| (h.name, h.value))).collect();
+    assert_eq!(names[..3], [("h", Some(&b"2"[..])), ("a", Some(b"x")), ("h", Some(b"1"))]);
+}
+
+proptest! {
+    #[test]
+    fn any_bytes_are_refused_or_read_by_a_consumer(
+        changes in proptest::collection::vec((any::<u16>(), any::<u8>()), 0..4),
+        fields in (0..4_i32, 0..4_i32, 0..8_i16),
+        codec in 0..5_usize,
+        is_summed: bool,
+    ) {
+        let broker = broker();
+        let session = Session::for_test(&broker);
+        let mut bytes = batch(&["a", "bb"]);
+        if let Some(codec) = CODECS.get(codec) {
+            bytes = pack(&bytes, *codec);
+        }
+        for (at, byte) in changes {
+            let at = usize::from(at) % bytes.len();
+            bytes[at] ^= byte;
+        }
+        if fields != (0, 0, 0) {
+            put_field(&mut bytes, RECORDS_COUNT_AT, fields.0.to_be_bytes());
+            put_field(&mut bytes, LAST_OFFSET_DELTA_AT, fields.1.to_be_bytes());
+            put_field(&mut bytes, ATTRIBUTES_AT, fields.2.to_be_bytes());
+        }
+        if is_summed {
+            let crc = crc_of(&bytes);
+            put_field(&mut bytes, CRC_AT, crc.to_be_bytes());
+        }
+        let answer = sent(&session, "t", &bytes);
+        let topic = broker.topic("t").open().expect("opens");
+        let end = topic.offsets(0).expect("there").end;
+        prop_assert_eq!(answer.is_ok(), end > 0, "{:?}", answer);
+        let mut consumer = topic.consumer(Start::Earliest).build().expect("a consumer");
+        let mut read = 0;
+        while let Some(records) = consumer.poll(Duration::ZERO).expect("what is stored can be read") {
+            read += records.len() as u64;
+        }
+        prop_assert_eq!(read, end);
+    }
+}
+
+// ── Fetch ──
+
+#[test]
+fn a_fetch_within_a_batch_gives_it_whole_and_the_first_one_whatever_its_size() {
+    let broker = broker();
+    let session = Session::for_test(&broker);
+    for _ in 0..3 {
+        sent(&session, "t", &batch(&["a", "b", "c"])).expect("stored");
+    }
+    let first = BatchHeader::parse(&fetched_from(&session, 4).records.to_vec()).expect("a batch");
+    assert_eq!((first.base_offset, first.records_count), (3, 3));
+    let one = first.batch_len;
+    let mut request = fetch_from("t", &[(0, 0)]);
+    request.topics[0].partitions[0].partition_max_bytes = 1;
+    assert_eq!(fetched(&session, request.clone())[0].records.len(), one, "whole, and no second one");
+    request.topics[0].partitions[0].partition_max_bytes = 2 * one as i32;
+    assert_eq!(fetched(&session, request.clone())[0].records.len(), 2 * one);
+    request.max_bytes = one as i32 + 1;
+    assert_eq!(fetched(&session, request)[0].records.len(), one);
+}
+
+#[test]
+fn a_segment_stays_open_from_one_fetch_to_the_next_and_no_longer() {
+    // Each fetch opened, mapped and faulted in anew what the one before had just let go.
+    let broker = broker();
+    let session = Session::for_test(&broker);
+    assert_eq!(sent(&session, "t", &batch(&["a"])), Ok(0));
+    let open = || session.kept::<Vec<Arc<Committed>>>().map_or(0, |segments| segments.len());
+    drop(fetched_from(&session, 0));
+    assert_eq!(open(), 1, "segments after the answer is gone");
+    drop(fetched_from(&session, 1));
+    assert_eq!(open(), 0, "segments at the end of the log, where there was nothing to read");
+    drop(fetched_from(&session, 0));
+    session.rest();
+    assert_eq!(open(), 0, "segments of a client that is quiet");
+}
+
+#[test]
+fn one_large_batch_does_not_keep_others_out_for_ever() {
+    let broker = Broker::in_memory().expect("opens");
+    broker.topic("t").partitions(2).create().expect("created");
+    let session = Session::for_test(&broker);
+    let (small, large) = (batch(&["a"]), batch(&["x".repeat(5000).as_str()]));
+    run(produce(&session, produce_to("t", &[(0, &small), (1, &large)]), 9)).expect("an answer");
+    let limited = |places: &[(i32, i64)]| FetchRequest { max_bytes: 1000, ..fetch_from("t", places) };
+    let lens = |request| fetched(&session, request).iter().map(|one| one.records.len()).collect::<Vec<_>>();
+    assert_eq!(lens(limited(&[(0, 0), (1, 0)])), [small.len(), 0]);
+    assert_eq!(lens(limited(&[(1, 0), (0, 0)])), [large.len(), 0], "clients take turns in naming them");
+}
+
+#[test]
+fn nothing_is_empty_and_not_null_in_every_version() {
+    let broker = broker();
+    let session = Session::for_test(&broker);
+    for version in 4..=11 {
+        let response = run(fetch(&session, fetch_from("t", &[(0, 0)]), version)).expect("an answer");
+        let mut writer = Writer::new();
+        response.write(&mut writer, version);
+        // The length of the records comes last.
+        assert!(writer.finish().to_vec().ends_with(&[0, 0, 0, 0]), "version {version}");
+    }
+    for version in 12..=18 {
+        let mut request = fetch_from("t", &[(0, 0)]);
+        if version >= 13 {
+            let id = broker.topic("t").open().expect("opens").id();
+            (request.topics[0].topic, request.topics[0].topic_id) = (Cow::Borrowed(""), id.0.to_be_bytes());
+        }
+        let response = run(fetch(&session, request, version)).expect("an answer");
+        let mut writer = Writer::new();
+        response.write(&mut writer, version);
+        // One more than the length, and no tagged fields of partition, topic and response.
+        assert!(writer.finish().to_vec().ends_with(&[1, 0, 0, 0]), "version {version}");
+    }
+}
+
+#[test]
+fn there_are_no_sessions_and_no_other_brokers() {
+    let broker = broker();
+    let session = Session::for_test(&broker);
+    let asked = |session_id, session_epoch| FetchRequest { session_id, session_epoch, ..fetch_from("t", &[(0, 0)]) };
+    let first = run(fetch(&session, asked(0, 0), 12)).expect("an answer");
+    assert_eq!((first.session_id, first.error_code, first.responses.len()), (0, 0, 1));
+    let later = run(fetch(&session, asked(7, 1), 12)).expect("an answer");
+    assert_eq!((later.session_id, later.error_code), (0, error_code::FETCH_SESSION_ID_NOT_FOUND));
+    let replica = FetchRequest { replica_id: 1, ..fetch_from("t", &[(0, 0)]) };
+    let newer = ReplicaState { replica_id: 1, ..Default::default() };
+    let newer = FetchRequest { replica_state: newer, ..fetch_from("t", &[(0, 0)]) };
+    for request in [replica.clone(), newer] {
+        let refused = run(fetch(&session, request, 12)).expect("an answer");
+        assert_eq!(refused.error_code, error_code::CLUSTER_AUTHORIZATION_FAILED);
+    }
+    let refused = run(fetch(&session, replica, 5)).expect("an answer");
+    assert_eq!(refused.responses[0].partitions[0].error_code, error_code::CLUSTER_AUTHORIZATION_FAILED);
+}
+
+#[test]
+fn a_topic_made_anew_is_another_one() {
+    let broker = broker();
+    let session = Session::for_test(&broker);
+    let by_id = |id: TopicId| {
+        let mut request = fetch_from("", &[(0, 0)]);
+        request.topics[0].topic_id = id.0.to_be_bytes();
+        let response = run(fetch(&session, request, 13)).expect("an answer");
+        (response.responses[0].topic_id, response.responses[0].partitions[0].error_code)
+    };
+    let old = broker.topic("t").open().expect("opens").id();
+    assert_eq!(by_id(old), (old.0.to_be_bytes(), 0));
+    broker.delete_topic("t").expect("deleted");
+    let new = broker.topic("t").create().expect("made anew").id();
+    assert_eq!(by_id(old).1, error_code::UNKNOWN_TOPIC_ID);
+    assert_eq!(by_id(new).1, 0);
+    assert_eq!(by_id(TopicId(0)).1, error_code::UNKNOWN_TOPIC_ID);
+}
+
+/// A machine on which no time passes.
+struct Patient {
+    is_busy: bool,
+}
+
+impl Host for Patient {
+    fn block<'a>(&'a self, work: &'a mut (dyn FnMut() + Send)) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
+        work();
+        Box::pin(std::future::ready(()))
+    }
+
+    fn is_busy(&self) -> bool {
+        self.is_busy
+    }
+
+    fn sleep(&self, _: Duration) -> Task {
+        Box::pin(pending())
+    }
+}
+
+pub(crate) fn patient(broker: &Broker) -> Session {
+    on(broker, Patient { is_busy: false })
+}
+
+fn on(broker: &Broker, machine: Patient) -> Session {
+    let port = PortSettings::default();
+    let local = |port| SocketAddr::from(([127, 0, 0, 1], port));
+    let peer = Peer::new(local(50_000), local(9092), Standing::known(Principal::anonymous()));
+    let served = Served::new(broker, Box::new(machine));
+    Session::new(Arc::new(served), Arc::new(port), Arc::new(peer), "test".into())
+}
+
+#[derive(Default)]
+struct Woken(AtomicUsize);
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.0.fetch_add(1, Ordering::SeqCst); // SeqCst: a test's counter
+    }
+}
+
+/// Has a fetch wait while `steps` happen; says how often it was woken by each, and gives the answer after the last.
+fn waiting(broker: &Broker, request: FetchRequest<'_>, steps: &[&dyn Fn()]) -> FetchResponse<'static> {
+    let session = patient(broker);
+    let woken = Arc::new(Woken::default());
+    let waker = Waker::from(Arc::clone(&woken));
+    let mut cx = Context::from_waker(&waker);
+    let mut future = pin!(fetch(&session, request, 12));
+    assert!(future.as_mut().poll(&mut cx).is_pending(), "it did not wait");
+    for (at, step) in steps.iter().enumerate() {
+        assert_eq!(woken.0.load(Ordering::SeqCst), at, "it was woken without news"); // SeqCst: as above
+        step();
+        assert_eq!(woken.0.load(Ordering::SeqCst), at + 1, "it was not woken"); // SeqCst: as above
+        match future.as_mut().poll(&mut cx) {
+            Poll::Ready(answer) if at + 1 == steps.len() => return answer.expect("an answer"),
+            Poll::Ready(answer) => panic!("answered after step {at}: {answer:?}"),
+            Poll::Pending => {}
+        }
+    }
+    panic!("no answer after the last step");
+}
+
+#[test]
+fn a_fetch_sleeps_until_there_is_enough_and_reads_nothing_twice() {
+    let broker = Broker::in_memory().expect("opens");
+    let topic = broker.topic("t").partitions(2).create().expect("created");
+    let send = |partition, value: &str| {
+        topic.producer().expect("a producer").send(Record::new(value).partition(partition)).map(drop).expect("sent");
+    };
+    let one = waiting(&broker, fetch_from("t", &[(0, 0), (1, 0)]), &[&|| send(1, "a")]);
+    assert_eq!(one.responses[0].partitions[1].high_watermark, 1);
+    let some = FetchRequest { min_bytes: 180, ..fetch_from("t", &[(0, 0), (1, 1)]) };
+    let answer = waiting(&broker, some, &[&|| send(0, "b"), &|| send(1, "c"), &|| send(0, "d")]);
+    let batches: Vec<_> = answer.responses[0].partitions.iter().map(|one| one.records.iter().count()).collect();
+    assert_eq!(batches, [2, 1]);
+}
+
+#[test]
+fn a_fetch_that_waits_is_answered_when_its_topic_is_deleted() {
+    let broker = broker();
+    let answer = waiting(&broker, fetch_from("t", &[(0, 0)]), &[&|| broker.delete_topic("t").expect("deleted")]);
+    assert_eq!(answer.responses[0].partitions[0].error_code, error_code::UNKNOWN_TOPIC_OR_PARTITION);
+}
+
+#[test]
+fn an_offset_that_is_not_in_the_log_is_said_at_once_and_the_end_is_waited_at() {
+    let broker = broker();
+    let session = patient(&broker);
+    let topic = broker.topic("t").open().expect("opens");
+    topic.producer().expect("a producer").send_batch(&[Record::new("a"), Record::new("b")]).expect("sent");
+    topic.delete_records_before(0, 1).expect("deleted");
+    for offset in [-1, 0, 3] {
+        let answer = fetched(&session, fetch_from("t", &[(0, offset)])).remove(0);
+        assert_eq!(answer.error_code, error_code::OFFSET_OUT_OF_RANGE, "{offset}");
+    }
+    // The batch begins before the log does: its reader passes over what is gone.
+    let answer = fetched(&session, fetch_from("t", &[(0, 1)])).remove(0);
+    assert_eq!((answer.error_code, answer.log_start_offset, answer.records.is_empty()), (0, 1, false));
+    waiting(
+        &broker,
+        fetch_from("t", &[(0, 2)]),
+        &[&|| {
+            topic.producer().expect("a producer").send(Record::new("c")).map(drop).expect("sent");
+        }],
+    );
+}
+
+// ── Offsets and ids ──
+
+#[test]
+fn every_kind_of_time_has_its_offset() {
+    let broker = broker();
+    let session = Session::for_test(&broker);
+    let list = |timestamp: i64| {
+        let partitions = vec![ListOffsetsPartition { timestamp, ..Default::default() }];
+        let topics = vec![ListOffsetsTopic { name: Cow::Borrowed("t"), partitions, ..Default::default() }];
+        let request = ListOffsetsRequest { topics, ..Default::default() };
+        let response = run(list_offsets(&session, request, 11)).expect("an answer");
+        let found = &response.topics[0].partitions[0];
+        (found.error_code, found.offset, found.timestamp)
+    };
+    assert_eq!([-1, -2, -3, 0].map(list), [(0, 0, -1), (0, 0, -1), (0, -1, -1), (0, -1, -1)], "an empty log");
+    sent(&session, "t", &pack(&batch(&["a", "b", "c"]), CODECS[0])).expect("stored");
+    sent(&session, "t", &batch(&["a"])).expect("stored");
+    broker.topic("t").open().and_then(|topic| topic.delete_records_before(0, 1)).expect("deleted");
+    assert_eq!([-1, -2, -3].map(list), [(0, 4, -1), (0, 1, -1), (0, 2, 1002)]);
+    assert_eq!([-4, -5, -6].map(list), [(0, 1, -1), (0, -1, -1), (0, -1, -1)]);
+    assert_eq!([0, 1001, 1002, 1003].map(list), [(0, 1, 1001), (0, 1, 1001), (0, 2, 1002), (0, -1, -1)]);
+    assert_eq!(list(-7).0, error_code::UNSUPPORTED_VERSION);
+    // Each is a search, and a request has room for a million.
+    let partitions = vec![ListOffsetsPartition::default(); 2];
+    let topics = vec![ListOffsetsTopic { name: Cow::Borrowed("t"), partitions, ..Default::default() }];
+    let response = run(list_offsets(&session, ListOffsetsRequest { topics, ..Default::default() }, 11));
+    let codes = response.expect("an answer").topics[0].partitions.iter().map(|one| one.error_code).collect::<Vec<_>>();
+    assert_eq!(codes, [0, error_code::INVALID_REQUEST], "named twice");
+}
+
+#[test]
+fn the_only_leader_epoch_ends_where_the_log_does() {
+    let broker = broker();
+    let session = Session::for_test(&broker);
+    sent(&session, "t", &batch(&["a", "b"])).expect("stored");
+    let end = |leader_epoch, current_leader_epoch| {
+        let partitions = vec![OffsetForLeaderPartition { leader_epoch, current_leader_epoch, ..Default::default() }];
+        let topics = vec![OffsetForLeaderTopic { topic: Cow::Borrowed("t"), partitions, ..Default::default() }];
+        let request = OffsetForLeaderEpochRequest { topics, ..Default::default() };
+        let response = run(offset_for_leader_epoch(&session, request, 4)).expect("an answer");
+        let ended = &response.topics[0].partitions[0];
+        (ended.error_code, ended.leader_epoch, ended.end_offset)
+    };
+    assert_eq!((end(0, -1), end(0, 0), end(1, -1)), ((0, 0, 2), (0, 0, 2), (0, -1, -1)));
+    assert_eq!(end(0, 1).0, error_code::UNKNOWN_LEADER_EPOCH);
+}
+
+#[test]
+fn a_log_s_beginning_moves_and_never_back() {
+    let broker = broker();
+    let session = Session::for_test(&broker);
+    sent(&session, "t", &batch(&["a", "b", "c"])).expect("stored");
+    let delete = |offset| {
+        let partitions = vec![DeleteRecordsPartition { offset, ..Default::default() }];
+        let topics = vec![DeleteRecordsTopic { name: Cow::Borrowed("t"), partitions, ..Default::default() }];
+        let request = DeleteRecordsRequest { topics, ..Default::default() };
+        let response = run(delete_records(&session, request, 2)).expect("an answer");
+        let deleted = &response.topics[0].partitions[0];
+        (deleted.error_code, deleted.low_watermark)
+    };
+    assert_eq!((delete(2), delete(1), delete(-1)), ((0, 2), (0, 2), (0, 3)));
+    assert_eq!(delete(4), (error_code::OFFSET_OUT_OF_RANGE, -1));
+}
+
+#[test]
+fn every_version_gives_an_id_and_a_transaction_has_a_time_in_which_it_must_end() {
+    let broker = broker();
+    let session = Session::for_test(&broker);
+    let mut given: Vec<_> = (0..=5)
+        .map(|version| {
+            let answer = run(init_producer_id(&session, idempotent(), version)).expect("an answer");
+            assert_eq!((answer.error_code, answer.producer_epoch), (0, 0));
+            answer.producer_id
+        })
+        .collect();
+    given.dedup();
+    assert_eq!(given.len(), 6);
+    let transactional = |name: &'static str, transaction_timeout_ms| {
+        let transactional_id = Some(Cow::Borrowed(name));
+        let request = InitProducerIdRequest { transactional_id, transaction_timeout_ms, ..Default::default() };
+        run(init_producer_id(&session, request, 5)).expect("an answer").error_code
+    };
+    assert_eq!(transactional("x", 900_000), 0);
+    assert_eq!(transactional("x", 900_001), error_code::INVALID_TRANSACTION_TIMEOUT);
+    assert_eq!(transactional("x", 0), error_code::INVALID_TRANSACTION_TIMEOUT);
+    assert_eq!(transactional("", 60_000), error_code::INVALID_REQUEST);
+}

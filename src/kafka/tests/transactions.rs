@@ -1,0 +1,557 @@
+//! Transactions as producers make them and as clients read them, over restarts, timeouts and successors.
+//!
+//! What fails in the field: a record of an aborted transaction that is read as if it counted, one of a committed
+//! transaction that never is, or a topic on which nobody gets any further.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::future::Future;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use crate::batch::header::{ATTRIBUTES_AT, CRC_AT, TRANSACTIONAL_BIT, crc_of, put_field};
+use crate::batch::{BatchView, ProducerStamp};
+use crate::broker::Broker;
+use crate::common::config::{CleanupPolicy, Start, TopicConfig, Want};
+use crate::common::record::Record;
+use crate::common::types::{Timestamp, TopicId, TopicName};
+use crate::log::isolation::IsolationLevel;
+use crate::platform::fs::Simulated;
+use crate::platform::fs::simulated::{Fault, FaultKind};
+use crate::platform::time::Clock;
+
+use super::produce_fetch::{batch_by, broker, fetch_from, patient, produce_to};
+use crate::kafka::context::Session;
+use crate::kafka::context::testing::run;
+use crate::kafka::handlers::fetch::fetch;
+use crate::kafka::handlers::init_producer_id::init_producer_id;
+use crate::kafka::handlers::list_offsets::list_offsets;
+use crate::kafka::handlers::offset_commit::offset_fetch;
+use crate::kafka::handlers::produce::produce;
+use crate::kafka::handlers::transactions::{add_offsets_to_txn, add_partitions_to_txn, end_txn, txn_offset_commit};
+use crate::kafka::protocol::error_code;
+use crate::kafka::protocol::messages::fetch::FetchRequest;
+use crate::kafka::protocol::messages::group_offsets::{OffsetFetchRequest, OffsetFetchRequestTopic};
+use crate::kafka::protocol::messages::offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use crate::kafka::protocol::messages::produce::ProduceRequest;
+use crate::kafka::protocol::messages::producers::InitProducerIdRequest;
+use crate::kafka::protocol::messages::transactions::{
+    AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, AddPartitionsToTxnTopic, EndTxnRequest, TxnOffsetCommitRequest,
+    TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
+};
+use crate::kafka::txn::coordinator::Transactions;
+use crate::kafka::txn::metadata::Stage;
+
+const NAME: &str = "loader";
+
+/// A transactional producer of one partition, as a client's library has it.
+struct Loader {
+    id: i64,
+    epoch: i16,
+    sequence: i32,
+}
+
+fn name() -> Cow<'static, str> {
+    Cow::Borrowed(NAME)
+}
+
+impl Loader {
+    fn begin(session: &Session) -> Self {
+        let transactional_id = Some(name());
+        let request = InitProducerIdRequest { transactional_id, transaction_timeout_ms: 60_000, ..Default::default() };
+        let begun = run(init_producer_id(session, request, 4)).expect("an answer");
+        assert_eq!(begun.error_code, 0);
+        Self { id: begun.producer_id, epoch: begun.producer_epoch, sequence: 0 }
+    }
+
+    /// Says that it is about to write to partition 0; the code.
+    fn add(&self, session: &Session) -> i16 {
+        let request = AddPartitionsToTxnRequest {
+            v3_and_below_transactional_id: name(),
+            v3_and_below_producer_id: self.id,
+            v3_and_below_producer_epoch: self.epoch,
+            v3_and_below_topics: vec![AddPartitionsToTxnTopic {
+                name: Cow::Borrowed("t"),
+                partitions: vec![0],
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        let added = run(add_partitions_to_txn(session, request, 3)).expect("an answer");
+        added.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code
+    }
+
+    /// Says that it is about to commit offsets of group `g`; the code.
+    fn add_offsets(&self, session: &Session) -> i16 {
+        let request = AddOffsetsToTxnRequest {
+            transactional_id: name(),
+            producer_id: self.id,
+            producer_epoch: self.epoch,
+            group_id: Cow::Borrowed("g"),
+            ..Default::default()
+        };
+        run(add_offsets_to_txn(session, request, 3)).expect("an answer").error_code
+    }
+
+    /// Sends a batch; the code.
+    fn send(&mut self, session: &Session, values: &[&str]) -> i16 {
+        let stamp = ProducerStamp { id: self.id, epoch: self.epoch, base_sequence: self.sequence };
+        let mut bytes = batch_by(stamp, values);
+        put_field(&mut bytes, ATTRIBUTES_AT, TRANSACTIONAL_BIT.to_be_bytes());
+        let crc = crc_of(&bytes);
+        put_field(&mut bytes, CRC_AT, crc.to_be_bytes());
+        let request = ProduceRequest { transactional_id: Some(name()), ..produce_to("t", &[(0, &bytes)]) };
+        let answer = run(produce(session, request, 9)).expect("an answer");
+        let code = answer.responses[0].partition_responses[0].error_code;
+        if code == 0 {
+            self.sequence += values.len() as i32;
+        }
+        code
+    }
+
+    fn end(&self, session: &Session, committed: bool) -> i16 {
+        let (producer_id, producer_epoch) = (self.id, self.epoch);
+        let request =
+            EndTxnRequest { transactional_id: name(), producer_id, producer_epoch, committed, ..Default::default() };
+        run(end_txn(session, request, 3)).expect("an answer").error_code
+    }
+
+    /// A whole transaction of one batch.
+    fn load(&mut self, session: &Session, values: &[&str], committed: bool) {
+        assert_eq!((self.add(session), self.send(session, values), self.end(session, committed)), (0, 0, 0));
+    }
+}
+
+/// What a client reads, by the rules of Kafka's own: of committed records only, or of all.
+fn read(session: &Session, isolation_level: i8) -> Vec<String> {
+    let request = FetchRequest { isolation_level, ..fetch_from("t", &[(0, 0)]) };
+    let mut response = run(fetch(session, request, 12)).expect("an answer");
+    let answer = response.responses.remove(0).partitions.remove(0);
+    assert_eq!(answer.error_code, 0);
+    let mut aborted = answer.aborted_transactions.unwrap_or_default();
+    let bytes = answer.records.to_vec();
+    let (mut rest, mut hidden, mut values) = (&bytes[..], BTreeSet::new(), Vec::new());
+    while !rest.is_empty() {
+        let batch = BatchView::parse(rest).expect("whole batches");
+        rest = &rest[batch.bytes().len()..];
+        let header = *batch.header();
+        aborted.retain(|one| {
+            let is_later = one.first_offset.unsigned_abs() > header.last_offset();
+            is_later || !hidden.insert(one.producer_id)
+        });
+        if header.is_control() {
+            if is_abort(batch.bytes()) {
+                hidden.remove(&header.producer_id);
+            }
+        } else if header.attributes & TRANSACTIONAL_BIT == 0 || !hidden.contains(&header.producer_id) {
+            let texts =
+                batch.records().map(|record| String::from_utf8_lossy(record.expect("sane").value()).into_owned());
+            values.extend(texts);
+        }
+    }
+    values
+}
+
+/// Whether a control batch ends with the key `0 0 0 0` and a value of six bytes.
+fn is_abort(batch: &[u8]) -> bool {
+    // Key length, key, value length, value, count of headers.
+    batch.ends_with(&[8, 0, 0, 0, 0, 12, 0, 0, 0, 0, 0, 0, 0])
+}
+
+const ALL: i8 = 0;
+const COMMITTED: i8 = 1;
+
+#[test]
+fn committed_records_are_read_when_they_are_committed_and_aborted_ones_never() {
+    let broker = broker();
+    let session = Session::for_test(&broker);
+    let mut loader = Loader::begin(&session);
+    loader.load(&session, &["a", "b"], true);
+    loader.load(&session, &["no"], false);
+    assert_eq!((loader.add(&session), loader.send(&session, &["c"])), (0, 0));
+    // Behind an open transaction nothing counts yet, whosever it is.
+    broker.topic("t").and_send("plain");
+    assert_eq!(read(&session, COMMITTED), ["a", "b"]);
+    assert_eq!(read(&session, ALL), ["a", "b", "no", "c", "plain"]);
+    assert_eq!(latest(&session, COMMITTED), 5);
+    assert_eq!(latest(&session, ALL), 7);
+    assert_eq!((loader.end(&session, true), loader.end(&session, true)), (0, 0), "asked again it says the same");
+    assert_eq!(loader.end(&session, false), error_code::INVALID_TXN_STATE);
+    assert_eq!(read(&session, COMMITTED), ["a", "b", "c", "plain"]);
+    assert_eq!(latest(&session, COMMITTED), 8);
+
+    // A program in this process meets no marker, and comes to the end.
+    let topic = broker.topic("t").open().expect("opens");
+    let mut consumer = topic.consumer(Start::Earliest).build().expect("a consumer");
+    let mut count = 0;
+    while let Some(batch) = consumer.poll(Duration::ZERO).expect("a poll") {
+        count += batch.len();
+    }
+    assert_eq!((count, consumer.lag()), (5, 0));
+}
+
+trait AndSend {
+    fn and_send(self, value: &str);
+}
+
+impl AndSend for crate::broker::topic::builder::TopicBuilder {
+    fn and_send(self, value: &str) {
+        let topic = self.open().expect("opens");
+        topic.producer().expect("a producer").send(Record::new(value)).map(drop).expect("sent");
+    }
+}
+
+fn latest(session: &Session, isolation_level: i8) -> i64 {
+    let partitions = vec![ListOffsetsPartition { timestamp: -1, ..Default::default() }];
+    let topics = vec![ListOffsetsTopic { name: Cow::Borrowed("t"), partitions, ..Default::default() }];
+    let request = ListOffsetsRequest { isolation_level, topics, ..Default::default() };
+    run(list_offsets(session, request, 7)).expect("an answer").topics[0].partitions[0].offset
+}
+
+#[test]
+fn nobody_writes_beside_his_transaction() {
+    let broker = broker();
+    let session = Session::for_test(&broker);
+    let mut nobody = Loader { id: 5, epoch: 0, sequence: 0 };
+    assert_eq!(nobody.add(&session), error_code::INVALID_PRODUCER_ID_MAPPING);
+    assert_eq!(nobody.send(&session, &["x"]), error_code::INVALID_TXN_STATE);
+    let mut loader = Loader::begin(&session);
+    assert_eq!(loader.send(&session, &["x"]), error_code::INVALID_TXN_STATE, "before it has said so");
+    assert_eq!(loader.end(&session, true), error_code::INVALID_TXN_STATE);
+    assert_eq!(loader.add_offsets(&session), 0);
+    assert_eq!(loader.send(&session, &["x"]), error_code::INVALID_TXN_STATE, "it is open, but not there");
+    loader.load(&session, &["a"], true);
+    assert_eq!(loader.send(&session, &["x"]), error_code::INVALID_TXN_STATE, "after its end");
+    assert_eq!(loader.add(&session), 0);
+
+    let mut successor = Loader::begin(&session);
+    assert!(successor.id == loader.id && successor.epoch > loader.epoch);
+    assert_eq!(loader.add(&session), error_code::PRODUCER_FENCED);
+    assert_eq!(loader.send(&session, &["x"]), error_code::INVALID_PRODUCER_EPOCH);
+    assert_eq!(loader.end(&session, true), error_code::PRODUCER_FENCED);
+    successor.load(&session, &["b"], true);
+    assert_eq!(read(&session, COMMITTED), ["a", "b"]);
+}
+
+#[test]
+fn a_transaction_that_is_left_open_is_given_up_when_its_time_has_come() {
+    let clock = Clock::manual(Timestamp(1_000_000));
+    let broker = Broker::builder().fs(Simulated::memory()).data_dir("/data").min_free_bytes(0).clock(clock.clone());
+    let broker = broker.open().expect("opens");
+    broker.topic("t").create().expect("created");
+    let session = Session::for_test(&broker);
+    let mut loader = Loader::begin(&session);
+    assert_eq!((loader.add(&session), loader.send(&session, &["lost"])), (0, 0));
+    broker.topic("t").and_send("plain");
+    clock.advance(Duration::from_millis(59_999));
+    assert_eq!(read(&session, COMMITTED), [""; 0]);
+    clock.advance(Duration::from_millis(1));
+    assert_eq!(read(&session, COMMITTED), ["plain"]);
+    assert_eq!(loader.end(&session, true), error_code::PRODUCER_FENCED, "it is too late");
+}
+
+#[test]
+fn open_and_decided_transactions_are_what_they_were_after_a_restart() {
+    let machine = Simulated::new(7);
+    let open = |machine: &Simulated| {
+        let builder = Broker::builder().fs(machine.clone()).data_dir("/data").min_free_bytes(0);
+        builder.open().expect("opens")
+    };
+    let first = open(&machine);
+    first.topic("t").create().expect("created");
+    let session = Session::for_test(&first);
+    let mut loader = Loader::begin(&session);
+    loader.load(&session, &["no"], false);
+    loader.load(&session, &["a"], true);
+    assert_eq!((loader.add(&session), loader.send(&session, &["b"])), (0, 0));
+
+    // The power is cut while it is open.
+    let machine = machine.crash(1);
+    let second = open(&machine);
+    let session = Session::for_test(&second);
+    assert_eq!(read(&session, COMMITTED), ["a"]);
+    assert_eq!((loader.send(&session, &["c"]), loader.end(&session, true)), (0, 0), "it goes on");
+    assert_eq!(read(&session, COMMITTED), ["a", "b", "c"]);
+
+    // And right behind a decision, before anything is done about it.
+    for (value, stage) in [("d", Stage::Committing), ("never", Stage::Aborting)] {
+        assert_eq!((loader.add(&session), loader.send(&session, &[value])), (0, 0));
+        Transactions::open(session.broker()).expect("they are").decide(NAME, stage);
+        if stage == Stage::Committing {
+            assert_eq!(loader.add(&session), error_code::CONCURRENT_TRANSACTIONS);
+            assert_eq!(loader.end(&session, true), 0, "whoever asks again has it done");
+        }
+    }
+    assert_eq!(read(&session, COMMITTED), ["a", "b", "c", "d"]);
+    let third = open(&machine.crash(2));
+    let session = Session::for_test(&third);
+    assert_eq!(read(&session, COMMITTED), ["a", "b", "c", "d"]);
+    loader.load(&session, &["e"], true);
+    assert_eq!(read(&session, COMMITTED), ["a", "b", "c", "d", "e"]);
+}
+
+#[test]
+fn offsets_are_committed_with_their_transaction_or_not_at_all() {
+    let broker = broker();
+    let session = Session::for_test(&broker);
+    broker.topic("t").and_send("read");
+    let loader = Loader::begin(&session);
+    let commit = |committed_offset| {
+        let (producer_id, producer_epoch) = (loader.id, loader.epoch);
+        let (transactional_id, group_id) = (name(), Cow::Borrowed("g"));
+        assert_eq!(loader.add_offsets(&session), 0);
+        let partitions = vec![TxnOffsetCommitRequestPartition { committed_offset, ..Default::default() }];
+        let topics = vec![TxnOffsetCommitRequestTopic { name: "t".into(), partitions, ..Default::default() }];
+        let request = TxnOffsetCommitRequest {
+            transactional_id,
+            group_id,
+            producer_id,
+            producer_epoch,
+            topics,
+            ..Default::default()
+        };
+        run(txn_offset_commit(&session, request, 3)).expect("an answer").topics[0].partitions[0].error_code
+    };
+    let committed = |require_stable| {
+        let topics =
+            vec![OffsetFetchRequestTopic { name: "t".into(), partition_indexes: vec![0], ..Default::default() }];
+        let request =
+            OffsetFetchRequest { group_id: "g".into(), topics: Some(topics), require_stable, ..Default::default() };
+        let answer = run(offset_fetch(&session, request, 7)).expect("an answer");
+        let partition = &answer.topics[0].partitions[0];
+        (partition.error_code, partition.committed_offset)
+    };
+    assert_eq!(commit(1), 0);
+    assert_eq!((committed(false), committed(true)), ((0, -1), (error_code::UNSTABLE_OFFSET_COMMIT, -1)));
+    assert_eq!(loader.end(&session, false), 0);
+    assert_eq!(committed(true), (0, -1));
+    assert_eq!((commit(1), loader.end(&session, true)), (0, 0));
+    assert_eq!(committed(true), (0, 1));
+}
+
+#[test]
+fn an_end_that_was_decided_and_not_carried_out_is_by_whoever_comes_next() {
+    let clock = Clock::manual(Timestamp(1_000_000));
+    let broker = Broker::builder().fs(Simulated::memory()).data_dir("/data").min_free_bytes(0).clock(clock.clone());
+    let broker = broker.open().expect("opens");
+    broker.topic("t").create().expect("created");
+    let session = Session::for_test(&broker);
+    let book = Transactions::open(session.broker()).expect("they are");
+    let mut loader = Loader::begin(&session);
+    assert_eq!((loader.add(&session), loader.send(&session, &["a"])), (0, 0));
+    book.decide(NAME, Stage::Committing);
+    loader = Loader::begin(&session);
+    assert_eq!(read(&session, COMMITTED), ["a"], "its successor has seen to it");
+    assert_eq!((loader.add(&session), loader.send(&session, &["b"])), (0, 0));
+    book.decide(NAME, Stage::Committing);
+    assert_eq!(read(&session, COMMITTED), ["a"]);
+    clock.advance(Duration::from_secs(60));
+    assert_eq!(read(&session, COMMITTED), ["a", "b"], "a reader has, when its time was up");
+}
+
+#[test]
+fn a_journal_of_many_transactions_is_written_anew_and_says_the_same() {
+    let fs = Simulated::memory();
+    let open = || Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0).open().expect("opens");
+    let first = open();
+    first.topic("t").create().expect("created");
+    let session = Session::for_test(&first);
+    let mut loader = Loader::begin(&session);
+    loader.load(&session, &["a"], true);
+    loader.load(&session, &["no"], false);
+    // Three changes each: the journal fills a segment and is written anew twice.
+    for _ in 0..4_400 {
+        assert_eq!((loader.add(&session), loader.end(&session, true)), (0, 0));
+    }
+    let journal = first.registry().topic(
+        &TopicName::new("__transaction_state").expect("a name"),
+        Want::Open,
+        &TopicConfig::default(),
+    );
+    let held = journal.expect("it is there").offsets(0).expect("one partition");
+    assert!(held.start > 0, "{held:?}");
+    drop(session);
+    first.close(Duration::from_secs(5)).expect("closed");
+    let second = open();
+    let session = Session::for_test(&second);
+    loader.load(&session, &["b"], true);
+    assert_eq!(read(&session, COMMITTED), ["a", "b"]);
+}
+
+#[test]
+fn a_topic_that_was_deleted_keeps_no_transaction_from_ending() {
+    let broker = broker();
+    let session = Session::for_test(&broker);
+    let mut loader = Loader::begin(&session);
+    assert_eq!((loader.add(&session), loader.send(&session, &["a"])), (0, 0));
+    broker.delete_topic("t").expect("deleted");
+    assert_eq!(loader.end(&session, true), 0);
+    let book = Transactions::open(session.broker()).expect("they are");
+    assert_eq!(book.stable_end((TopicId(0), 0), 9), 9);
+}
+
+#[test]
+fn who_waits_since_before_the_first_transaction_is_given_nothing_that_is_open() {
+    let broker = broker();
+    let session = patient(&broker);
+    let request = FetchRequest { isolation_level: COMMITTED, ..fetch_from("t", &[(0, 0)]) };
+    let mut waiting = pin!(fetch(&session, request, 12));
+    let mut cx = Context::from_waker(Waker::noop());
+    assert!(waiting.as_mut().poll(&mut cx).is_pending());
+    let mut loader = Loader::begin(&session);
+    assert_eq!((loader.add(&session), loader.send(&session, &["no"])), (0, 0));
+    assert!(waiting.as_mut().poll(&mut cx).is_pending(), "it was given what may be aborted");
+    assert_eq!(loader.end(&session, false), 0);
+    let Poll::Ready(Some(answer)) = waiting.as_mut().poll(&mut cx) else { panic!("no answer after its end") };
+    let aborted = answer.responses[0].partitions[0].aborted_transactions.clone().expect("a list");
+    assert_eq!(aborted.iter().map(|one| (one.producer_id, one.first_offset)).collect::<Vec<_>>(), [(loader.id, 0)]);
+}
+
+/// Where a transaction begins is noted durably, what others have written before it is not.
+#[test]
+fn a_power_cut_that_shortens_a_log_leaves_its_open_transactions_open() {
+    let machine = Simulated::new(7);
+    let open = |machine: &Simulated| {
+        let builder = Broker::builder().fs(machine.clone()).data_dir("/data").min_free_bytes(0);
+        builder.open().expect("opens")
+    };
+    let first = open(&machine);
+    first.topic("t").create().expect("created");
+    let session = Session::for_test(&first);
+    for _ in 0..3 {
+        let records = batch_by(ProducerStamp::NONE, &["not on the disk"]);
+        let request = ProduceRequest { acks: 1, ..produce_to("t", &[(0, &records)]) };
+        assert_eq!(
+            run(produce(&session, request, 9)).expect("an answer").responses[0].partition_responses[0].error_code,
+            0
+        );
+    }
+    let mut loader = Loader::begin(&session);
+    assert_eq!(loader.add(&session), 0);
+
+    let second = open(&machine.crash(0));
+    let session = Session::for_test(&second);
+    assert_eq!(read(&session, ALL), [""; 0], "the cut took nothing");
+    assert_eq!(loader.send(&session, &["no"]), 0, "it goes on");
+    assert_eq!(read(&session, COMMITTED), [""; 0], "it is not committed yet");
+    assert_eq!(loader.end(&session, false), 0);
+    loader.load(&session, &["a"], true);
+    loader.load(&session, &["b"], true);
+    assert_eq!(read(&session, COMMITTED), ["a", "b"]);
+}
+
+#[test]
+fn a_topic_that_cannot_be_opened_just_now_has_its_transactions_ended_later() {
+    let machine = Simulated::memory();
+    let open = || Broker::builder().fs(machine.clone()).data_dir("/data").min_free_bytes(0).open().expect("opens");
+    let first = open();
+    let id = first.topic("t").create().expect("created").id();
+    let session = Session::for_test(&first);
+    let mut loader = Loader::begin(&session);
+    assert_eq!((loader.add(&session), loader.send(&session, &["no"])), (0, 0));
+    Transactions::open(session.broker()).expect("they are").decide(NAME, Stage::Aborting);
+    drop(session);
+    first.close(Duration::from_secs(5)).expect("closed");
+
+    let is_broken = Arc::new(AtomicBool::new(true));
+    let (broken, dir) = (Arc::clone(&is_broken), format!("{id}-0"));
+    machine.on_operation(move |machine, operation| {
+        // SeqCst: a test's switch.
+        if broken.load(Ordering::SeqCst) && operation.path.to_string_lossy().contains(&dir) {
+            machine.fail(Fault::once(FaultKind::Emfile).only(operation.kind));
+        }
+    });
+    let second = open();
+    let session = Session::for_test(&second);
+    Transactions::open(session.broker()).expect("the journal can be read");
+    is_broken.store(false, Ordering::SeqCst); // SeqCst: as above
+    machine.heal();
+    assert_eq!(read(&session, COMMITTED), [""; 0], "an aborted record counts");
+    loader = Loader::begin(&session);
+    loader.load(&session, &["a"], true);
+    assert_eq!(read(&session, COMMITTED), ["a"]);
+}
+
+#[test]
+fn a_producer_that_had_no_answer_begins_again_as_whom_it_was_and_nobody_else_does() {
+    let broker = broker();
+    let session = Session::for_test(&broker);
+    let renew = |Loader { id: producer_id, epoch: producer_epoch, .. }: &Loader| {
+        let (producer_id, producer_epoch, transactional_id) = (*producer_id, *producer_epoch, Some(name()));
+        let request = InitProducerIdRequest {
+            transactional_id,
+            producer_id,
+            producer_epoch,
+            transaction_timeout_ms: 60_000,
+            ..Default::default()
+        };
+        let begun = run(init_producer_id(&session, request, 4)).expect("an answer");
+        (begun.error_code, begun.producer_epoch)
+    };
+    let fenced = (error_code::PRODUCER_FENCED, -1);
+    let loader = Loader::begin(&session);
+    // With a transaction that it leaves open, and without.
+    assert_eq!(loader.add(&session), 0);
+    let (code, epoch) = renew(&loader);
+    assert!(code == 0 && epoch > loader.epoch);
+    assert_eq!(renew(&loader), (0, epoch), "it has had no answer");
+    let loader = Loader { epoch, ..loader };
+    let (code, epoch) = renew(&loader);
+    assert_eq!((code, renew(&loader)), (0, (0, epoch)));
+
+    // It has had one by now.
+    let renewed = Loader { epoch, ..loader };
+    assert_eq!(renewed.add(&session), 0);
+    assert_eq!(renew(&loader), fenced);
+    assert_eq!(renewed.end(&session, true), 0);
+    // Another has its name.
+    Loader::begin(&session);
+    assert_eq!(renew(&renewed), fenced);
+}
+
+/// Kafka's log cleaner removes aborted records first and their marker later. A client that is told of an aborted
+/// transaction hides its producer's batches until it meets that marker.
+#[test]
+fn aborted_transaction_is_reported_only_with_its_data_and_pruned_with_its_marker() {
+    let (machine, clock) = (Simulated::new(7), Clock::manual(Timestamp(1_000_000)));
+    let open = |machine: &Simulated| {
+        Broker::builder().fs(machine.clone()).data_dir("/data").min_free_bytes(0).clock(clock.clone()).open()
+    };
+    let broker = open(&machine).expect("opens");
+    let hour = Duration::from_secs(3600);
+    let config = TopicConfig {
+        cleanup_policy: CleanupPolicy::Compact,
+        segment_age: hour,
+        delete_retention: hour,
+        min_dirty_percent: 0,
+        ..TopicConfig::default()
+    };
+    let topic = broker.topic("t").config(config).create().expect("created");
+    let send = |key: &str| topic.producer().expect("a producer").send(Record::new(key).key(key)).expect("sent");
+    let session = Session::for_test(&broker);
+    let mut loader = Loader::begin(&session);
+    send("first");
+    loader.load(&session, &["no"], false);
+    loader.load(&session, &["a"], true);
+    // It keeps the segment from before compaction.
+    let slow = topic.consumer(Start::Earliest).isolation_level(IsolationLevel::ReadCommitted).max_poll_records(1);
+    let mut slow = slow.build().expect("a consumer");
+    assert!(slow.poll(Duration::ZERO).expect("a poll").is_some());
+
+    let aborted = |broker: &Broker| Transactions::open(broker).expect("they are").aborted((topic.id(), 0), 0..9).len();
+    let mut counts = Vec::new();
+    for _ in 0..4 {
+        send("last");
+        clock.advance(2 * hour);
+        broker.housekeep().expect("a pass");
+        assert_eq!(read(&session, COMMITTED)[..2], ["first", "a"]);
+        counts.push(aborted(&broker));
+    }
+    assert_eq!((counts[0], counts[3]), (1, 0), "{counts:?}");
+    let next = slow.poll(Duration::ZERO).expect("a poll").expect("a record");
+    assert_eq!(next.iter().next().map(|record| record.value()), Some(&b"a"[..]));
+    assert_eq!(aborted(&open(&machine.crash(0)).expect("opens")), 0);
+}

@@ -1,0 +1,214 @@
+//! One transactional producer: who it is, how its transaction stands, and how that is noted (F-23).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::broker::group::topic_metadata::TopicIdPartition;
+use crate::broker::state_store::changelog::Strange;
+use crate::common::types::{LeaderEpoch, Offset, Timestamp, TopicId};
+use crate::platform::sync::plain::Mutex;
+
+/// A producer as it names itself.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Claim<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) id: i64,
+    pub(crate) epoch: i16,
+}
+
+/// How a producer's last transaction stands.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Stage {
+    /// There was none since the producer began.
+    Fresh = 0,
+    Open = 1,
+    /// It was decided, and is being carried out: also after a crash.
+    Committing = 2,
+    Aborting = 3,
+    Committed = 4,
+    Aborted = 5,
+}
+
+/// An offset that is committed if its transaction is.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct PendingCommit {
+    pub(crate) offset: Offset,
+    pub(crate) leader_epoch: Option<LeaderEpoch>,
+    pub(crate) metadata: String,
+}
+
+/// What is known of a transactional id.
+#[derive(Clone, Debug)]
+pub(crate) struct Producer {
+    pub(crate) id: i64,
+    pub(crate) epoch: i16,
+    pub(crate) timeout: Duration,
+    pub(crate) stage: Stage,
+    pub(crate) began: Timestamp,
+    /// Where it writes, each with an offset before which it has written nothing.
+    pub(crate) partitions: BTreeMap<TopicIdPartition, Offset>,
+    /// By group and partition.
+    pub(crate) commits: BTreeMap<(String, TopicIdPartition), PendingCommit>,
+    /// Its id and epoch when it asked for the present ones, until it begins a transaction: it may have had no answer, and ask
+    /// again as whom it was.
+    pub(crate) before: Option<(i64, i16)>,
+    /// Held by the one who carries out what was decided.
+    pub(crate) ending: Arc<Mutex<()>>,
+}
+
+const VERSION: u16 = 2; // F-23
+/// Of a producer that was nobody before.
+const PLAIN_VERSION: u16 = 1; // F-23
+const NO_EPOCH: LeaderEpoch = -1;
+
+impl Producer {
+    pub(crate) fn new(id: i64, epoch: i16, timeout: Duration) -> Self {
+        Self {
+            id,
+            epoch,
+            timeout,
+            stage: Stage::Fresh,
+            began: Timestamp(0),
+            partitions: BTreeMap::new(),
+            commits: BTreeMap::new(),
+            before: None,
+            ending: Arc::default(),
+        }
+    }
+
+    /// Whether it is not known yet what becomes of its records, or not to all.
+    pub(crate) fn is_under_way(&self) -> bool {
+        matches!(self.stage, Stage::Open | Stage::Committing | Stage::Aborting)
+    }
+
+    /// When its transaction is given up.
+    pub(crate) fn deadline(&self) -> Timestamp {
+        let timeout = i64::try_from(self.timeout.as_millis()).unwrap_or(i64::MAX);
+        Timestamp(self.began.0.saturating_add(timeout))
+    }
+
+    /// F-23.
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let version = if self.before.is_some() { VERSION } else { PLAIN_VERSION };
+        let mut bytes = version.to_le_bytes().to_vec();
+        bytes.extend(self.id.to_le_bytes());
+        bytes.extend(self.epoch.to_le_bytes());
+        bytes.extend((self.timeout.as_millis() as u64).to_le_bytes()); // at most an i32 of them
+        bytes.push(self.stage as u8);
+        bytes.extend(self.began.0.to_le_bytes());
+        bytes.extend((self.partitions.len() as u32).to_le_bytes());
+        for (place, from) in &self.partitions {
+            put_place(&mut bytes, *place);
+            bytes.extend(from.to_le_bytes());
+        }
+        bytes.extend((self.commits.len() as u32).to_le_bytes());
+        for ((group, place), commit) in &self.commits {
+            put_text(&mut bytes, group);
+            put_place(&mut bytes, *place);
+            bytes.extend(commit.offset.to_le_bytes());
+            bytes.extend(commit.leader_epoch.unwrap_or(NO_EPOCH).to_le_bytes());
+            put_text(&mut bytes, &commit.metadata);
+        }
+        if let Some((id, epoch)) = self.before {
+            bytes.extend(id.to_le_bytes());
+            bytes.extend(epoch.to_le_bytes());
+        }
+        bytes
+    }
+
+    /// F-23.
+    ///
+    /// # Errors
+    /// [`Strange`].
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Strange> {
+        let mut rest = Rest(bytes);
+        let malformed = Strange::Malformed("it is not a transaction");
+        match rest.take().map(u16::from_le_bytes).ok_or(malformed)? {
+            version @ PLAIN_VERSION..=VERSION => rest.producer(version).ok_or(malformed),
+            found => Err(Strange::Version { found, supported: VERSION }),
+        }
+    }
+}
+
+pub(crate) fn put_place(bytes: &mut Vec<u8>, (topic, partition): TopicIdPartition) {
+    bytes.extend(topic.0.to_le_bytes());
+    bytes.extend(partition.to_le_bytes());
+}
+
+fn put_text(bytes: &mut Vec<u8>, text: &str) {
+    bytes.extend((text.len() as u32).to_le_bytes());
+    bytes.extend(text.as_bytes());
+}
+
+/// Bytes that are read from their front.
+pub(crate) struct Rest<'a>(pub(super) &'a [u8]);
+
+impl Rest<'_> {
+    pub(crate) fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
+        let (taken, rest) = self.0.split_first_chunk()?;
+        self.0 = rest;
+        Some(*taken)
+    }
+
+    pub(crate) fn place(&mut self) -> Option<TopicIdPartition> {
+        Some((TopicId(u128::from_le_bytes(self.take()?)), u32::from_le_bytes(self.take()?)))
+    }
+
+    fn text(&mut self) -> Option<String> {
+        let len = u32::from_le_bytes(self.take()?) as usize;
+        let (text, rest) = self.0.split_at_checked(len)?;
+        self.0 = rest;
+        String::from_utf8(text.to_vec()).ok()
+    }
+
+    fn producer(&mut self, version: u16) -> Option<Producer> {
+        let (id, epoch) = (i64::from_le_bytes(self.take()?), i16::from_le_bytes(self.take()?));
+        let timeout = Duration::from_millis(u64::from_le_bytes(self.take()?));
+        let [stage] = self.take()?;
+        let stages = [Stage::Fresh, Stage::Open, Stage::Committing, Stage::Aborting, Stage::Committed, Stage::Aborted];
+        let stage = *stages.get(usize::from(stage))?;
+        let began = Timestamp(i64::from_le_bytes(self.take()?));
+        let mut producer = Producer { stage, began, ..Producer::new(id, epoch, timeout) };
+        for _ in 0..u32::from_le_bytes(self.take()?) {
+            producer.partitions.insert(self.place()?, u64::from_le_bytes(self.take()?));
+        }
+        for _ in 0..u32::from_le_bytes(self.take()?) {
+            let key = (self.text()?, self.place()?);
+            let offset = u64::from_le_bytes(self.take()?);
+            let leader_epoch = Some(LeaderEpoch::from_le_bytes(self.take()?)).filter(|epoch| *epoch != NO_EPOCH);
+            producer.commits.insert(key, PendingCommit { offset, leader_epoch, metadata: self.text()? });
+        }
+        if version > PLAIN_VERSION {
+            producer.before = Some((i64::from_le_bytes(self.take()?), i16::from_le_bytes(self.take()?)));
+        }
+        self.0.is_empty().then_some(producer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_transaction_is_read_back_as_it_was_noted_and_no_part_of_it_is_taken_for_one() {
+        let mut producer = Producer::new(7, 3, Duration::from_secs(60));
+        (producer.stage, producer.began) = (Stage::Committing, Timestamp(-5));
+        producer.partitions.insert((TopicId(9), 2), 77);
+        let commit = PendingCommit { offset: 5, leader_epoch: Some(0), metadata: "m".into() };
+        producer.commits.insert(("g".into(), (TopicId(8), 1)), commit);
+        let bytes = producer.encode(); // F-23
+        let read = Producer::decode(&bytes).expect("it was noted");
+        assert_eq!(format!("{read:?}"), format!("{producer:?}"));
+        assert_eq!(bytes[..12], [1, 0, 7, 0, 0, 0, 0, 0, 0, 0, 3, 0], "version, id, epoch");
+        let renewed = Producer { before: Some((6, i16::MAX)), ..producer };
+        let more = renewed.encode();
+        assert_eq!(Producer::decode(&more).expect("it was noted").before, renewed.before);
+        assert_eq!((more[0], more.len()), (2, bytes.len() + 10), "F-23");
+        for whole in [bytes, more] {
+            (0..whole.len()).for_each(|len| _ = Producer::decode(&whole[..len]).expect_err("it was cut"));
+        }
+        let later = Producer::decode(&[3, 0]).expect_err("a later version");
+        assert_eq!(later, Strange::Version { found: 3, supported: 2 });
+    }
+}

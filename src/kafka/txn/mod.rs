@@ -1,0 +1,6 @@
+//! The transaction coordinator and its stored state.
+
+pub(crate) mod metadata;
+pub(crate) mod state_store;
+pub(crate) mod coordinator;
+pub(crate) mod timer;

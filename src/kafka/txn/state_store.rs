@@ -1,0 +1,230 @@
+//! What is known of all transactions: a table, and how each line of it is noted (F-23).
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use crate::broker::group::topic_metadata::TopicIdPartition;
+use crate::broker::state_store::changelog::{Change, Strange};
+use crate::broker::topic::registry::Registry;
+use crate::common::types::{Offset, Timestamp};
+
+use super::metadata::{Claim, Producer, Rest, Stage, put_place};
+use crate::kafka::protocol::error_code;
+
+const PRODUCER_KEY: u16 = 1; // F-23
+const ABORTED_KEY: u16 = 2; // F-23
+
+/// How long a transactional id is remembered that begins nothing. Kafka's `transactional.id.expiration.ms`.
+const EXPIRATION: Duration = Duration::from_secs(7 * 86_400);
+
+/// The producers with their transactions, and what was aborted.
+#[derive(Debug, Default)]
+pub(crate) struct Table {
+    pub(crate) producers: BTreeMap<String, Producer>,
+    /// Where transactions under way have written nothing before, by partition and producer id.
+    open: BTreeMap<TopicIdPartition, BTreeMap<i64, Offset>>,
+    /// By partition and the offset of the marker: whose, and from where on.
+    aborted: BTreeMap<TopicIdPartition, BTreeMap<Offset, (i64, Offset)>>,
+    /// When transactions that are open are given up, and decided ones tried again that could not be carried out.
+    pub(crate) deadlines: BTreeMap<String, Timestamp>,
+}
+
+/// A line of the table, as it was noted.
+#[derive(Debug)]
+pub(crate) enum Line {
+    Producer(String, Option<Producer>),
+    Aborted(Aborted, Option<(i64, Offset)>),
+}
+
+/// A partition, and the offset of the marker there.
+type Aborted = (TopicIdPartition, Offset);
+
+impl Line {
+    /// Reads what was noted.
+    ///
+    /// # Errors
+    /// [`Strange`].
+    pub(crate) fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Self, Strange> {
+        let malformed = Strange::Malformed("it is neither a transaction nor an aborted one");
+        let mut rest = Rest(key);
+        match rest.take().map(u16::from_le_bytes).ok_or(malformed)? {
+            PRODUCER_KEY => {
+                let name = std::str::from_utf8(rest.0).map_err(|_| malformed)?;
+                Ok(Self::Producer(name.into(), value.map(Producer::decode).transpose()?))
+            }
+            ABORTED_KEY => {
+                let place = rest.place().ok_or(malformed)?;
+                let last = rest.take().map(u64::from_le_bytes).ok_or(malformed)?;
+                let whose = |value| {
+                    let mut value = Rest(value);
+                    Some((value.take().map(i64::from_le_bytes)?, value.take().map(u64::from_le_bytes)?))
+                };
+                Ok(Self::Aborted((place, last), value.map(|value| whose(value).ok_or(malformed)).transpose()?))
+            }
+            found => Err(Strange::Version { found, supported: ABORTED_KEY }),
+        }
+    }
+}
+
+impl Table {
+    /// Has a line hold. Gives the partitions in which a transaction has ended by it.
+    pub(crate) fn apply(&mut self, line: Line) -> Vec<TopicIdPartition> {
+        match line {
+            Line::Producer(name, producer) => {
+                let is_over = producer.as_ref().is_none_or(|producer| !producer.is_under_way());
+                let known = self.producers.get(&name).filter(|known| is_over && known.is_under_way());
+                let ended = known.map(|known| known.partitions.keys().copied().collect()).unwrap_or_default();
+                self.put(&name, producer);
+                ended
+            }
+            Line::Aborted((place, last), whose) => {
+                match whose {
+                    Some(whose) => _ = self.aborted.entry(place).or_default().insert(last, whose),
+                    None => _ = self.aborted.get_mut(&place).and_then(|aborted| aborted.remove(&last)),
+                }
+                Vec::new()
+            }
+        }
+    }
+
+    /// Puts a producer in the place of what was known of it.
+    pub(crate) fn put(&mut self, name: &str, producer: Option<Producer>) {
+        if let Some(old) = self.producers.remove(name) {
+            for place in old.partitions.keys() {
+                if let Some(open) = self.open.get_mut(place) {
+                    open.remove(&old.id);
+                    if open.is_empty() {
+                        self.open.remove(place);
+                    }
+                }
+            }
+        }
+        self.deadlines.remove(name);
+        let Some(producer) = producer else { return };
+        if producer.is_under_way() {
+            for (place, from) in &producer.partitions {
+                self.open.entry(*place).or_default().insert(producer.id, *from);
+            }
+            self.deadlines.insert(name.into(), producer.deadline());
+        }
+        self.producers.insert(name.into(), producer);
+    }
+
+    /// The producer that somebody says to be.
+    ///
+    /// # Errors
+    /// Kafka's code.
+    pub(crate) fn find(&self, claim: Claim<'_>) -> Result<&Producer, i16> {
+        match self.producers.get(claim.name) {
+            Some(producer) if producer.id != claim.id => Err(error_code::INVALID_PRODUCER_ID_MAPPING),
+            Some(producer) if producer.epoch != claim.epoch => Err(error_code::PRODUCER_FENCED),
+            Some(producer) => Ok(producer),
+            None => Err(error_code::INVALID_PRODUCER_ID_MAPPING),
+        }
+    }
+
+    /// The end of what readers of committed records may see: `visible` where no transaction is under way before it.
+    pub(crate) fn stable_end(&self, place: TopicIdPartition, visible: Offset) -> Offset {
+        let first = self.open.get(&place).and_then(|open| open.values().min());
+        first.map_or(visible, |first| visible.min(*first))
+    }
+
+    /// The transactions that were aborted among these offsets: the offsets up to its marker and the producer id of each.
+    pub(crate) fn aborted(&self, place: TopicIdPartition, offsets: Range<Offset>) -> Vec<(Range<Offset>, i64)> {
+        let Some(aborted) = self.aborted.get(&place) else { return Vec::new() };
+        let among = aborted.range(offsets.start..).map(|(marker, (id, first))| (*first..*marker, *id));
+        among.filter(|(its, _)| its.start < offsets.end).collect()
+    }
+
+    /// Returns the offset of the first abort marker from `from` on.
+    pub(crate) fn next_abort_marker(&self, place: TopicIdPartition, from: Offset) -> Option<Offset> {
+        self.aborted.get(&place)?.range(from..).next().map(|(marker, _)| *marker)
+    }
+
+    /// Notes an aborted transaction, and forgets those that lie before `start`: retention has let go of them, so nobody reads
+    /// them any more. What is to be noted in the journal.
+    pub(crate) fn abort(
+        &mut self,
+        place: TopicIdPartition,
+        last: Offset,
+        whose: (i64, Offset),
+        start: Offset,
+    ) -> Vec<Change> {
+        let mut changes = self.prune_aborted(place, start);
+        self.aborted.entry(place).or_default().insert(last, whose);
+        changes.push(noted_aborted(place, last, Some(whose)));
+        changes
+    }
+
+    /// Removes the aborted transactions whose markers lie before `offset`, and returns the changes for the journal.
+    pub(crate) fn prune_aborted(&mut self, place: TopicIdPartition, offset: Offset) -> Vec<Change> {
+        let Some(aborted) = self.aborted.get_mut(&place) else { return Vec::new() };
+        let kept = aborted.split_off(&offset);
+        std::mem::replace(aborted, kept).into_keys().map(|last| noted_aborted(place, last, None)).collect()
+    }
+
+    /// Returns the transactional ids that have begun no transaction for [`EXPIRATION`].
+    pub(crate) fn expired_ids(&self, now: Timestamp) -> impl Iterator<Item = &String> {
+        let limit = now.0.saturating_sub(EXPIRATION.as_millis() as i64);
+        let expired = self.producers.iter().filter(move |(_, it)| !it.is_under_way() && it.began.0 < limit);
+        expired.map(|(name, _)| name)
+    }
+
+    /// Removes the expired transactional ids, and returns the changes for the journal.
+    pub(crate) fn remove_expired_ids(&mut self, now: Timestamp) -> Vec<Change> {
+        let expired: Vec<String> = self.expired_ids(now).cloned().collect();
+        expired.iter().for_each(|name| self.put(name, None));
+        expired.iter().map(|name| Change { key: producer_key(name), value: None }).collect()
+    }
+
+    /// Forgets who has begun no transaction for long, and what was aborted in topics that are gone. The journal forgets
+    /// it when it is written anew.
+    pub(crate) fn forget(&mut self, registry: &Registry) {
+        self.remove_expired_ids(registry.home().clock.now());
+        let topics = registry.ids();
+        self.aborted.retain(|(topic, _), _| topics.contains(topic));
+    }
+
+    /// Whether it was decided how a producer's transaction ends, and nobody is at it.
+    pub(crate) fn is_left(&self, name: &str) -> bool {
+        let is_decided = |producer: &&Producer| matches!(producer.stage, Stage::Committing | Stage::Aborting);
+        let decided = self.producers.get(name).filter(is_decided);
+        decided.is_some_and(|producer| producer.ending.try_lock().is_some())
+    }
+
+    /// Where transactions are under way.
+    pub(crate) fn open_places(&self) -> Vec<TopicIdPartition> {
+        self.open.keys().copied().collect()
+    }
+
+    /// Everything, as it is noted.
+    pub(crate) fn changes(&self) -> Vec<Change> {
+        let producers = self.producers.iter().map(|(name, producer)| noted(name, producer));
+        let aborted = self.aborted.iter().flat_map(|(place, aborted)| {
+            aborted.iter().map(|(last, whose)| noted_aborted(*place, *last, Some(*whose)))
+        });
+        producers.chain(aborted).collect()
+    }
+
+    /// How many lines there are.
+    pub(crate) fn len(&self) -> usize {
+        self.producers.len() + self.aborted.values().map(BTreeMap::len).sum::<usize>()
+    }
+}
+
+/// A producer, as it is noted.
+pub(crate) fn noted(name: &str, producer: &Producer) -> Change {
+    Change { key: producer_key(name), value: Some(producer.encode()) }
+}
+
+fn producer_key(name: &str) -> Vec<u8> {
+    [&PRODUCER_KEY.to_le_bytes()[..], name.as_bytes()].concat()
+}
+
+fn noted_aborted(place: TopicIdPartition, last: Offset, whose: Option<(i64, Offset)>) -> Change {
+    let mut key = ABORTED_KEY.to_le_bytes().to_vec();
+    put_place(&mut key, place);
+    key.extend(last.to_le_bytes());
+    Change { key, value: whose.map(|(id, first)| [id.to_le_bytes(), first.to_le_bytes()].concat()) }
+}

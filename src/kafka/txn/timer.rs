@@ -1,0 +1,144 @@
+//! The timer of a single broker's transaction coordinator. In a cluster the coordinating node has a task for this.
+//!
+//! It aborts transactions whose timeout is up, expires transactional ids and prunes the aborted transactions. It needs no
+//! port and no request. A broker that has never had a transaction has no thread for it.
+
+use std::sync::{Arc, Once, Weak};
+use std::time::Duration;
+
+use crate::broker::Broker;
+use crate::broker::extensions::Attached;
+use crate::broker::group::topic_metadata::TopicIdPartition;
+use crate::broker::state_store::changelog::Journal;
+use crate::broker::topic::handle::Home;
+use crate::common::error::Result;
+use crate::common::types::Offset;
+use crate::log::isolation::{TRANSACTION_TOPIC, TransactionCoordinator};
+use crate::platform::sync::plain::Mutex;
+use crate::platform::time::{Deadline, Watcher};
+use crate::platform::worker::Worker;
+
+use super::coordinator::Transactions;
+
+/// The longest sleep. It bounds how late the timer notices a new transaction, a failed abort or a clock that was set.
+const TICK_MAX: Duration = Duration::from_secs(1);
+/// The time between two searches for expired ids and obsolete aborted transactions.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
+
+impl Broker {
+    /// Gives a broker that was just opened its transaction coordinator. A single broker finishes the transactions that
+    /// were decided or timed out before the restart, and starts the timer.
+    pub(crate) fn start_transaction_coordinator(&self, is_node: bool) {
+        let home = self.registry().home();
+        let timer = self.attached(|| TransactionTimer {
+            ticker: Arc::new(Ticker {
+                state: Mutex::new(Some(TickState { broker: self.detached(), cleanup_at: Duration::ZERO })),
+                worker: Worker::new("headwater-transactions", Ticker::run),
+            }),
+            transactions: Transactions::of(self),
+            home: Arc::clone(home),
+            started: Once::new(),
+        });
+        home.transaction_coordinator.get_or_init(|| Arc::<TransactionTimer>::downgrade(&timer));
+        if !is_node && Journal::exists(self.registry(), TRANSACTION_TOPIC) {
+            timer.ticker.tick();
+            // Also if the transaction log could not be read: the next tick tries again.
+            timer.start_timer();
+        }
+    }
+}
+
+/// The owner of the timer. The broker holds it, and so do `read_committed` readers, which may outlive the broker's handle.
+struct TransactionTimer {
+    ticker: Arc<Ticker>,
+    transactions: Arc<Transactions>,
+    home: Arc<Home>,
+    started: Once,
+}
+
+/// The part that the thread and a manual clock share with the owner.
+#[derive(Debug)]
+struct Ticker {
+    /// Held during a tick. The owner empties it when it is dropped, so that the thread never keeps the directory locked.
+    state: Mutex<Option<TickState>>,
+    worker: Worker<Weak<Ticker>>,
+}
+
+#[derive(Debug)]
+struct TickState {
+    broker: Broker,
+    /// In the clock's uptime.
+    cleanup_at: Duration,
+}
+
+impl Ticker {
+    fn run(this: Weak<Self>) {
+        let Some(ticker) = this.upgrade() else { return };
+        match ticker.tick() {
+            Some(sleep) => _ = ticker.worker.submit_at(Deadline::after(sleep), this),
+            None => ticker.worker.end(),
+        }
+    }
+
+    /// Does what is due, and returns the time until the next tick; `None` once the broker is closed.
+    fn tick(&self) -> Option<Duration> {
+        let mut state = self.state.lock();
+        let TickState { broker, cleanup_at } = state.as_mut()?;
+        let home = broker.registry().home();
+        home.check_open().ok()?;
+        let Ok(Some(book)) = Transactions::if_any(broker) else { return Some(TICK_MAX) };
+        if !seeded_bug!("timer_never_aborts_transactions") {
+            book.expire(broker);
+        }
+        if home.clock.uptime() >= *cleanup_at {
+            *cleanup_at = home.clock.uptime().saturating_add(CLEANUP_INTERVAL);
+            book.clean_up(broker);
+        }
+        // A deadline that has passed is that of an abort that failed.
+        let next = book.patience(home.clock.now()).filter(|next| !next.is_zero());
+        Some(next.map_or(TICK_MAX, |next| next.min(TICK_MAX)))
+    }
+}
+
+impl Watcher for Ticker {
+    fn moved(&self) {
+        self.tick();
+    }
+}
+
+impl TransactionCoordinator for TransactionTimer {
+    fn last_stable_offset(&self, partition: TopicIdPartition, end: Offset) -> Result<Offset> {
+        // A broker that is only connected to a cluster cannot read its internal topics.
+        if self.home.check_keeps().is_err() {
+            return Ok(end);
+        }
+        Ok(self.transactions.book()?.map_or(end, |book| book.stable_end(partition, end)))
+    }
+
+    fn start_timer(&self) {
+        self.started.call_once(|| {
+            let ticker = Arc::downgrade(&self.ticker);
+            if self.home.clock.is_manual() {
+                self.home.clock.watch(ticker);
+            } else if self.home.fs.allows_threads() {
+                // If no thread can be started, the requests of clients still abort what has timed out.
+                let _ = self.ticker.worker.submit(ticker);
+            }
+        });
+    }
+}
+
+impl Attached for TransactionTimer {
+    fn end(&self) {}
+
+    fn wait_ended(&self) {
+        drop(self.ticker.state.lock());
+    }
+}
+
+impl Drop for TransactionTimer {
+    fn drop(&mut self) {
+        let state = self.ticker.state.lock().take();
+        drop(state);
+    }
+}

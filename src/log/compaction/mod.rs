@@ -1,0 +1,880 @@
+//! Keeping only the last record of each key: what is due, in which order, and how the new files take the old ones'
+//! place.
+//!
+//! A run works on sealed segments before the recovery point, in passes. A pass learns the last offset of each key from
+//! the *dirty* segments (those that were not compacted up to their end) for as long as its memory lasts, then writes
+//! anew, from the log's start on, each segment of which something goes, several into one where they fit. How far a
+//! segment is clean stands in its header, so nothing else has to be remembered (F-22).
+//!
+//! Old segments first: when a tombstone gets its date, everything of its key before it is gone, durably. A segment that
+//! cannot be read, or not by this build (compressed without the feature `compression`), is left as it is, and no
+//! tombstone or transaction marker behind it gets a date.
+//!
+//! A run stops before the first segment with records of a transaction that has no marker yet ([`transactions`]). Aborted
+//! records are not learned, so they supersede nothing.
+//!
+//! The new file is written beside the old ones and synced. Renamed to `.swap` it is the truth, also if everything ends
+//! here: recovery does the rest (`storage::recovery`). Then the list is changed, the files that it covers are removed,
+//! and last it gets the first one's name. Who reads an old segment keeps its map.
+
+#[cfg(test)]
+mod tests;
+mod transactions;
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::batch::BatchView;
+use crate::common::config::TopicConfig;
+use crate::common::error::{Error, Result};
+use crate::common::types::{Offset, Timestamp};
+use crate::log::compaction::transactions::TransactionScan;
+use crate::log::segments::Piece;
+use crate::log::{Log, LogSpec};
+use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::{AtomicBool, Ordering, yield_now};
+use crate::storage::compaction::{Judge, Output, Scratch, Uncommitted, Unreadable, Verdict, judgeable};
+use crate::storage::file_name::FileName;
+use crate::storage::frame::HEAD_LEN;
+use crate::storage::offset_map::OffsetMap;
+use crate::storage::segment::{self, FIRST_FRAME, Found, Segment};
+
+/// After so many bytes whoever else wants the core has it. Where there are few, those who prepare and sync segments
+/// would else have to take the producer's.
+const YIELD_BYTES: u64 = 64 << 10;
+
+/// When a log is compacted, and what with.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Compaction {
+    /// Begin once so many percent of the sealed bytes are dirty.
+    pub(crate) min_dirty_percent: u8,
+    /// Leave segments with younger records alone.
+    pub(crate) min_lag: Duration,
+    /// Begin, however little is dirty, once a dirty segment starts with a record this old.
+    pub(crate) max_lag: Option<Duration>,
+    /// How long a tombstone stays after the first compaction that met it.
+    pub(crate) delete_retention: Duration,
+    /// None goes, whatever its date: a replica that is behind may have the value, and would never hear of its end. The
+    /// same holds for transaction markers.
+    pub(crate) keeps_tombstones: bool,
+    /// For the keys of one pass, in bytes.
+    pub(crate) memory_bytes: usize,
+}
+
+impl Compaction {
+    /// As the topic's settings say, with so many bytes for the keys of one pass.
+    pub(crate) fn of(config: &TopicConfig, memory_bytes: usize) -> Self {
+        Self {
+            min_dirty_percent: config.min_dirty_percent,
+            min_lag: config.min_compaction_lag,
+            max_lag: config.max_compaction_lag,
+            delete_retention: config.delete_retention,
+            keeps_tombstones: false,
+            memory_bytes,
+        }
+    }
+}
+
+/// What a compaction has done to one partition.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Compacted {
+    /// Segments that were written anew.
+    pub(crate) segments_before: usize,
+    /// Segments that they became.
+    pub(crate) segments_after: usize,
+    /// What the files took before, in bytes.
+    pub(crate) bytes_in: u64,
+    /// What they take now, in bytes.
+    pub(crate) bytes_out: u64,
+    /// Records that went: superseded and aborted ones, and tombstones and transaction markers that were due.
+    pub(crate) records_removed: u64,
+}
+
+/// What a log remembers of its compactions.
+#[derive(Debug, Default)]
+pub(crate) struct Compactor {
+    is_abandoned: AtomicBool,
+    /// Held while a file gets or loses a name, so that none does once the directory is somebody else's. Guards only
+    /// that.
+    names: Mutex<()>,
+    /// Held by the one who compacts, for as long as it takes. Nobody waits for it.
+    memory: Mutex<Memory>,
+}
+
+impl Compactor {
+    /// The directory is about to be somebody else's: no file of it is renamed or removed any more.
+    pub(crate) fn abandon(&self) {
+        // Release: pairs with the Acquire in `is_abandoned`.
+        self.is_abandoned.store(true, Ordering::Release);
+        drop(self.names.lock());
+    }
+
+    fn is_abandoned(&self) -> bool {
+        // Acquire: pairs with the Release in `abandon`.
+        self.is_abandoned.load(Ordering::Acquire)
+    }
+
+    fn check(&self) -> Result<()> {
+        if self.is_abandoned() { Err(Error::Closed { what: "the broker" }) } else { Ok(()) }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Memory {
+    /// By base offset, so that headers are read once a session.
+    known: BTreeMap<Offset, Known>,
+    /// The last batch of each producer id, by base offset; `None` until the clean segments were asked.
+    producers: Option<HashMap<i64, Offset>>,
+    transactions: TransactionScan,
+    /// Segments whose files could not get their names, kept so that they can be read until the next open.
+    stuck: Vec<Arc<Segment>>,
+    /// The names of the files may not be what they should be: nothing is compacted before the next open.
+    failure: Option<Error>,
+    /// A segment is being repaired.
+    is_paused: bool,
+}
+
+/// The right to replace segments of a log, which is not compacted meanwhile. No lock: a task holds it while it waits.
+#[cfg(feature = "network")]
+pub(crate) struct Paused(Arc<Log>);
+
+#[cfg(feature = "network")]
+impl Paused {
+    /// `None` while somebody else is at it.
+    ///
+    /// # Errors
+    /// Why files could not get their names before.
+    pub(crate) fn new(log: &Arc<Log>) -> Result<Option<Self>> {
+        let Some(mut memory) = log.compactor.memory.try_lock() else { return Ok(None) };
+        memory.failure.clone().map_or(Ok(()), Err)?;
+        let was_paused = std::mem::replace(&mut memory.is_paused, true);
+        Ok((!was_paused).then(|| Self(Arc::clone(log))))
+    }
+
+    /// Gives a whole file the place of those that it covers; whether they were still there.
+    pub(crate) fn swap(&self, bases: &[Offset], segment: Segment) -> Result<bool> {
+        let mut memory = self.0.compactor.memory.lock();
+        // The repaired segment may have the markers that were missing.
+        memory.transactions = TransactionScan::default();
+        memory.known.retain(|_, known| !known.is_left_alone);
+        Ok(self.0.swap(&mut memory, bases, Arc::new(segment))?.is_some())
+    }
+}
+
+#[cfg(feature = "network")]
+impl Drop for Paused {
+    fn drop(&mut self) {
+        self.0.compactor.memory.lock().is_paused = false;
+    }
+}
+
+/// What is known of a sealed segment.
+#[derive(Clone, Copy, Debug)]
+struct Known {
+    /// What its header says.
+    compacted: Option<segment::Compacted>,
+    /// What the file takes on the disk.
+    bytes: u64,
+    /// It cannot be read, or not by this release.
+    is_left_alone: bool,
+    /// The timestamp of its first records, or [`AGE_UNKNOWN`].
+    first_time: Timestamp,
+}
+
+/// Stands for a timestamp that is missing or lies in the future. It exceeds any maximum lag: to compact early is allowed,
+/// to compact late is not.
+const AGE_UNKNOWN: Timestamp = Timestamp(i64::MIN);
+
+/// A sealed segment that may be compacted.
+#[derive(Clone, Debug)]
+struct Source {
+    offsets: Range<Offset>,
+    known: Known,
+}
+
+impl Source {
+    /// Up to where it is clean. A stub is a superseded record, so a segment that may have one is dirty from its start.
+    fn clean_to(&self) -> Offset {
+        let compacted = self.known.compacted.filter(|compacted| !compacted.may_have_stubs);
+        compacted.map_or(self.offsets.start, |compacted| compacted.clean_to)
+    }
+
+    fn may_have_stubs(&self) -> bool {
+        self.known.compacted.is_some_and(|compacted| compacted.may_have_stubs)
+    }
+
+    /// Returns whether compaction has written it, and has kept batches with a producer id.
+    fn has_producers(&self) -> bool {
+        self.known.compacted.is_some_and(|compacted| compacted.has_producers)
+    }
+
+    fn is_dirty(&self) -> bool {
+        !self.known.is_left_alone && self.clean_to() < self.offsets.end
+    }
+
+    /// When the first of its tombstones or transaction markers may go.
+    fn tombstones_go(&self) -> Timestamp {
+        match self.known.compacted {
+            Some(compacted) if !self.known.is_left_alone => compacted.tombstones_go,
+            _ => segment::NEVER,
+        }
+    }
+}
+
+/// Why a walk over a segment ends early.
+enum Stop {
+    /// It is to be left alone.
+    Unreadable,
+    /// All that was asked for was seen.
+    Enough,
+    Failed(Error),
+}
+
+impl From<Unreadable> for Stop {
+    fn from(_: Unreadable) -> Self {
+        Self::Unreadable
+    }
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
+    }
+}
+
+impl Log {
+    /// Compacts what is due; `None` if nothing is, or if somebody is at it.
+    ///
+    /// It works on its caller's thread for as long as it takes, and stops within a batch when the log is
+    /// [abandoned](Self::abandon).
+    ///
+    /// # Errors
+    /// [`Error::StorageFull`] and [`Error::Io`]: nothing is lost, and what was done so far stays done.
+    /// [`Error::Closed`] if it was stopped.
+    pub(crate) fn compact(self: &Arc<Self>, policy: &Compaction, now: Timestamp) -> Result<Option<Compacted>> {
+        let Some(mut memory) = self.compactor.memory.try_lock() else { return Ok(None) };
+        if let Some(failure) = &memory.failure {
+            return Err(failure.clone());
+        }
+        if memory.is_paused || self.compactor.is_abandoned() || self.fence().is_some() {
+            return Ok(None);
+        }
+        // After a crash the recovery point would otherwise wait for the next append, which may never come.
+        self.flush.pass_sealed(self)?;
+        let Some(limit) = self.flush.recovery_segment() else { return Ok(None) };
+        let mut run = Run::new(self, policy, now, limit, &mut memory);
+        let sources = run.due_sources()?;
+        if sources.is_empty() {
+            return Ok(None);
+        }
+        let _compacting = span!(target: "headwater::log::compaction", "compact", partition = self.partition());
+        // What is written anew must lie before every recovery to come: one begins at a byte of a file.
+        self.flush.hold_recovery_point(self)?;
+        run.all_passes(sources)?;
+        event!(target: "headwater::log::compaction", INFO, "a partition was compacted", partition = self.partition(), records = run.done.records_removed);
+        Ok((run.done.segments_before > 0).then_some(run.done))
+    }
+}
+
+/// One call of [`Log::compact`].
+struct Run<'a> {
+    log: &'a Arc<Log>,
+    policy: &'a Compaction,
+    now: Timestamp,
+    /// Segments that end here or before are sealed and on the disk.
+    limit: Offset,
+    memory: &'a mut Memory,
+    done: Compacted,
+    /// What part of the bytes of dirty segments stayed, lately.
+    kept: f64,
+    /// As [`Scratch::awaiting_marker`], before the segment that is being judged.
+    awaiting_before: HashSet<i64>,
+    /// The same behind it, once it was walked to its end.
+    awaiting_behind: HashSet<i64>,
+    /// Retention has deleted a segment that was being rewritten, so the others of its group keep their superseded records.
+    /// No later segment may be marked clean then, or its tombstones would expire before the values that they delete.
+    is_overtaken: bool,
+}
+
+/// What a pass knows.
+struct Lesson {
+    last: OffsetMap,
+    /// It knows the keys up to here.
+    known_to: Offset,
+}
+
+/// A file being written, and what it is to replace.
+struct Group {
+    output: Output,
+    bases: Vec<Offset>,
+    end: Offset,
+    bytes_in: u64,
+    removed: u64,
+    /// Whether it differs from what it replaces in more than its name.
+    is_worth_it: bool,
+}
+
+impl<'a> Run<'a> {
+    fn new(log: &'a Arc<Log>, policy: &'a Compaction, now: Timestamp, limit: Offset, memory: &'a mut Memory) -> Self {
+        Self {
+            log,
+            policy,
+            now,
+            limit,
+            memory,
+            done: Compacted::default(),
+            kept: 1.0,
+            awaiting_before: HashSet::new(),
+            awaiting_behind: HashSet::new(),
+            is_overtaken: false,
+        }
+    }
+
+    /// The segments that may be compacted now.
+    fn sources(&mut self) -> Result<Vec<Source>> {
+        let pieces = self.log.segments.pieces();
+        self.memory.known.retain(|base, _| pieces.binary_search_by_key(base, |piece| piece.base).is_ok());
+        let mut sources = Vec::new();
+        let limit = self.limit;
+        for piece in pieces.iter().take_while(|piece| piece.end <= limit) {
+            self.log.compactor.check()?;
+            let known = match self.memory.known.get(&piece.base) {
+                Some(known) => *known,
+                None => self.look_at(piece)?,
+            };
+            let source = Source { offsets: piece.base..piece.end, known };
+            if source.is_dirty() && self.is_too_young(&source)? {
+                break;
+            }
+            sources.push(source);
+        }
+        Ok(sources)
+    }
+
+    fn look_at(&mut self, piece: &Piece) -> Result<Known> {
+        let base = piece.base;
+        let known = match self.log.segments.open(self.log, base) {
+            Ok(segment) => Known {
+                compacted: segment.compacted().copied(),
+                bytes: self.log.segments.bytes_of(self.log, piece),
+                is_left_alone: false,
+                first_time: self.first_time(&segment),
+            },
+            Err(Error::Damaged(_)) => Known { compacted: None, bytes: 0, is_left_alone: true, first_time: AGE_UNKNOWN },
+            Err(error) => return Err(error),
+        };
+        self.memory.known.insert(base, known);
+        Ok(known)
+    }
+
+    /// Returns the timestamp of the first batch of records in a segment.
+    fn first_time(&self, segment: &Segment) -> Timestamp {
+        let mut position = FIRST_FRAME;
+        while let Found::Batch { batch, end } = segment.at(position) {
+            let header = batch.header();
+            if !header.is_control() && header.records_count > 0 {
+                let time = header.max_timestamp;
+                return if (0..=self.now.0).contains(&time.0) { time } else { AGE_UNKNOWN };
+            }
+            position = end;
+        }
+        AGE_UNKNOWN
+    }
+
+    fn is_too_young(&self, source: &Source) -> Result<bool> {
+        if self.policy.min_lag.is_zero() {
+            return Ok(false);
+        }
+        let segment = self.log.segments.open(self.log, source.offsets.start)?;
+        Ok(self.log.retention_time(&segment, self.now) > self.ago(self.policy.min_lag))
+    }
+
+    fn ago(&self, lag: Duration) -> Timestamp {
+        Timestamp(self.now.0.saturating_sub(i64::try_from(lag.as_millis()).unwrap_or(i64::MAX)))
+    }
+
+    /// Tombstones of this date and before may go.
+    fn due_date(&self) -> Timestamp {
+        if self.policy.keeps_tombstones { Timestamp(i64::MIN) } else { self.now }
+    }
+
+    /// Returns the segments to compact now; none if nothing is due.
+    fn due_sources(&mut self) -> Result<Vec<Source>> {
+        let mut sources = self.sources()?;
+        let clean = sources.iter().position(Source::is_dirty).unwrap_or(sources.len());
+        if self.is_dirty_part_due(&sources, clean) {
+            let dirty = sources[clean].offsets.start..sources[sources.len() - 1].offsets.end;
+            let stable_end = self.memory.transactions.stable_end(self.log, dirty)?;
+            sources.truncate(clean + sources[clean..].partition_point(|source| source.offsets.end <= stable_end));
+            if self.is_dirty_part_due(&sources, clean) {
+                return Ok(sources);
+            }
+        }
+        // Expiry alone leaves the dirty part to the ratio. Otherwise every such run would set new dates, and so cause
+        // another run.
+        sources.truncate(clean);
+        Ok(if self.has_expired(&sources) { sources } else { Vec::new() })
+    }
+
+    /// Returns whether the segments behind the first `clean` ones are to be compacted.
+    fn is_dirty_part_due(&self, sources: &[Source], clean: usize) -> bool {
+        let bytes = |dirty: bool| -> u64 {
+            sources.iter().filter(|source| source.is_dirty() == dirty).map(|source| source.known.bytes).sum()
+        };
+        let (dirty, all) = (bytes(true), bytes(true) + bytes(false));
+        let percent = u64::from(self.policy.min_dirty_percent);
+        let is_overdue = |source: &Source| {
+            source.may_have_stubs() || self.policy.max_lag.is_some_and(|lag| source.known.first_time <= self.ago(lag))
+        };
+        dirty > 0 && dirty.saturating_mul(100) >= percent.saturating_mul(all)
+            || sources.iter().any(|source| source.is_dirty() && is_overdue(source))
+            || self.has_expired(&sources[clean..])
+    }
+
+    fn has_expired(&self, sources: &[Source]) -> bool {
+        sources.iter().any(|source| source.tombstones_go() <= self.due_date())
+    }
+
+    fn all_passes(&mut self, mut sources: Vec<Source>) -> Result<()> {
+        let end = sources.last().map_or(0, |last| last.offsets.end);
+        let mut from = sources.iter().find(|source| source.is_dirty()).map_or(end, Source::clean_to);
+        loop {
+            let lesson = self.learn(&sources, from..end)?;
+            self.rewrite(&sources, &lesson)?;
+            if lesson.known_to >= end || self.is_overtaken {
+                return Ok(());
+            }
+            sources = self.sources()?;
+            sources.retain(|source| source.offsets.end <= end);
+            from = lesson.known_to;
+        }
+    }
+
+    /// Reads these offsets for the last one of each key, as far as the memory goes.
+    fn learn(&mut self, sources: &[Source], offsets: Range<Offset>) -> Result<Lesson> {
+        let mut producers = match self.memory.producers.take() {
+            Some(producers) => producers,
+            None => self.ask_for_producers(sources)?,
+        };
+        let Range { start: from, end: known_to } = offsets;
+        let dirty = &sources[sources.partition_point(|source| source.offsets.end <= from)..];
+        let fs = &self.log.spec.fs;
+        let last = OffsetMap::new(known_to - from, self.policy.memory_bytes, [fs.random(), fs.random()]);
+        let mut lesson = Lesson { last, known_to };
+        let mut hashed = Vec::new();
+        for source in dirty.iter().filter(|source| !source.known.is_left_alone) {
+            let walked = self.walk(source, |batch, _| {
+                note_producer(&mut producers, batch);
+                if self.memory.transactions.uncommitted.is_aborted(batch.header())? {
+                    return Ok(());
+                }
+                let bytes = judgeable(batch)?;
+                let batch = BatchView::parse(&bytes).map_err(|_| Unreadable)?;
+                hashed.clear();
+                for record in batch.records_from(from) {
+                    let record = record.map_err(|_| Unreadable)?;
+                    hashed.extend(record.key.map(|key| (lesson.last.hash(key), record.offset)));
+                }
+                lesson.last.bring_near(hashed.iter().map(|(hash, _)| *hash));
+                for (hash, offset) in &hashed {
+                    if !lesson.last.note(*hash, *offset) {
+                        lesson.known_to = *offset;
+                        return Err(Stop::Enough);
+                    }
+                }
+                Ok(())
+            });
+            match walked {
+                Ok(()) => {}
+                Err(Stop::Enough) => break,
+                Err(Stop::Unreadable) => self.leave_alone(source),
+                Err(Stop::Failed(error)) => return Err(error),
+            }
+        }
+        self.memory.producers = Some(producers);
+        Ok(lesson)
+    }
+
+    /// Reads the clean segments that have batches with a producer id: once a session.
+    fn ask_for_producers(&self, sources: &[Source]) -> Result<HashMap<i64, Offset>> {
+        let mut producers = HashMap::new();
+        for source in sources.iter().filter(|source| source.has_producers()) {
+            let walked = self.walk(source, |batch, _| {
+                note_producer(&mut producers, batch);
+                Ok(())
+            });
+            if let Err(Stop::Failed(error)) = walked {
+                return Err(error);
+            }
+        }
+        Ok(producers)
+    }
+
+    fn leave_alone(&mut self, source: &Source) {
+        let known = Known { is_left_alone: true, ..source.known };
+        self.memory.known.insert(source.offsets.start, known);
+    }
+
+    fn is_left_alone(&self, source: &Source) -> bool {
+        self.memory.known.get(&source.offsets.start).is_none_or(|known| known.is_left_alone)
+    }
+
+    /// Shows every batch of a segment, with its bytes. Whatever is not as it was written ends the walk.
+    fn walk(
+        &self,
+        source: &Source,
+        mut visit: impl FnMut(&BatchView<'_>, &[u8]) -> Result<(), Stop>,
+    ) -> Result<(), Stop> {
+        let segment = match self.log.segments.open(self.log, source.offsets.start) {
+            Err(Error::Damaged(_)) => return Err(Stop::Unreadable),
+            opened => opened?,
+        };
+        let damaged = || {
+            self.log.report_damage(source.offsets.start);
+            Err(Stop::Unreadable)
+        };
+        let may_have_gaps = segment.compacted().is_some();
+        let (mut position, mut next) = (FIRST_FRAME, source.offsets.start);
+        let mut yield_at = FIRST_FRAME + YIELD_BYTES;
+        loop {
+            self.log.compactor.check()?;
+            if position >= yield_at {
+                yield_at = position + YIELD_BYTES;
+                yield_now();
+            }
+            match segment.at(position) {
+                Found::Batch { batch, end } => {
+                    let header = batch.header();
+                    if header.base_offset != next && !(may_have_gaps && header.base_offset > next) {
+                        return damaged();
+                    }
+                    let start = position + HEAD_LEN;
+                    visit(&batch, segment.bytes(start..start + header.batch_len as u64))?;
+                    (position, next) = (end, header.end_offset());
+                }
+                Found::End => break,
+                Found::Hole(_) => return damaged(),
+            }
+        }
+        segment.release_pages();
+        // Where the next segment does not follow something is missing, and is not to be covered up.
+        let end = segment.compacted().map_or(next, |compacted| compacted.end_offset);
+        if end == source.offsets.end { Ok(()) } else { damaged() }
+    }
+
+    /// Writes anew what changes.
+    fn rewrite(&mut self, sources: &[Source], lesson: &Lesson) -> Result<()> {
+        let producers = self.memory.producers.take().unwrap_or_default();
+        let transactions = std::mem::take(&mut self.memory.transactions);
+        let rewritten = self.rewrite_with(sources, lesson, &producers, &transactions.uncommitted);
+        (self.memory.producers, self.memory.transactions) = (Some(producers), transactions);
+        rewritten
+    }
+
+    fn rewrite_with(
+        &mut self,
+        sources: &[Source],
+        lesson: &Lesson,
+        producers: &HashMap<i64, Offset>,
+        uncommitted: &Uncommitted,
+    ) -> Result<()> {
+        let retention = i64::try_from(self.policy.delete_retention.as_millis()).unwrap_or(i64::MAX);
+        let mut judge = Judge {
+            last: &lesson.last,
+            known_to: lesson.known_to,
+            producers,
+            uncommitted,
+            now: self.due_date(),
+            date: Some(Timestamp(self.now.0.saturating_add(retention))),
+        };
+        self.awaiting_behind.clear();
+        let mut group = None;
+        for (at, source) in sources.iter().enumerate() {
+            if source.offsets.start >= lesson.known_to || self.is_overtaken {
+                break;
+            }
+            self.awaiting_before.clone_from(&self.awaiting_behind);
+            let changes = if self.is_left_alone(source) { Err(Stop::Unreadable) } else { self.changes(source, &judge) };
+            let taken = match changes {
+                Ok(true) => self.take(&mut group, source, &judge),
+                Ok(false) if self.joins(group.as_ref(), source, sources.get(at + 1)) => {
+                    self.take(&mut group, source, &judge)
+                }
+                Ok(false) => self.finish(group.take(), lesson).map_err(Stop::Failed),
+                Err(stop) => Err(stop),
+            };
+            match taken {
+                Ok(()) => {}
+                Err(Stop::Failed(error)) => {
+                    self.discard(group);
+                    return Err(error);
+                }
+                Err(Stop::Unreadable | Stop::Enough) => {
+                    self.leave_alone(source);
+                    self.finish(group.take(), lesson)?;
+                    judge.date = None;
+                }
+            }
+        }
+        self.finish(group, lesson)
+    }
+
+    /// Whether a segment has to be written anew. Reads a clean one as far as to the first record that goes.
+    fn changes(&mut self, source: &Source, judge: &Judge<'_>) -> Result<bool, Stop> {
+        if source.is_dirty() {
+            return Ok(true);
+        }
+        // A marker may get its date because of what an earlier segment has lost.
+        if judge.last.is_empty() && source.tombstones_go() > self.due_date() && !source.has_producers() {
+            return Ok(false);
+        }
+        let mut scratch = Scratch::after(&self.awaiting_before);
+        let walked = self.walk(source, |batch, _| match judge.judge(batch, &mut scratch)? {
+            // A header alone is not worth it.
+            Verdict::Same | Verdict::Gone { removed: 0 } => Ok(()),
+            Verdict::Changed { .. } | Verdict::Gone { .. } => Err(Stop::Enough),
+        });
+        match walked {
+            Ok(()) => {
+                self.awaiting_behind = scratch.awaiting_marker;
+                Ok(false)
+            }
+            Err(Stop::Enough) => Ok(true),
+            Err(stop) => Err(stop),
+        }
+    }
+
+    /// Whether a segment that does not change is to be copied, so that there are fewer of them.
+    fn joins(&self, group: Option<&Group>, source: &Source, next: Option<&Source>) -> bool {
+        let limit = self.log.settings().segment_bytes();
+        match (group, next) {
+            (Some(group), _) => group.output.len() + self.expected(source) <= limit,
+            // Not the large ones, again and again, for the sake of small ones behind them.
+            (None, Some(next)) if source.known.bytes <= limit / 2 && !self.is_left_alone(next) => {
+                self.expected(source) + self.expected(next) <= limit
+            }
+            (None, _) => false,
+        }
+    }
+
+    /// How many bytes of a segment will stay, as far as one can tell.
+    fn expected(&self, source: &Source) -> u64 {
+        let bytes = source.known.bytes;
+        if source.is_dirty() { (bytes as f64 * self.kept) as u64 } else { bytes }
+    }
+
+    /// Adds what stays of a segment to the group, or to a new one where it does not fit.
+    fn take(&mut self, group: &mut Option<Group>, source: &Source, judge: &Judge<'_>) -> Result<(), Stop> {
+        if let Some(open) = group {
+            let limit = self.log.settings().segment_bytes();
+            if open.output.len() + self.expected(source) <= limit && self.add(open, source, judge, Some(limit))? {
+                return Ok(());
+            }
+            self.finish_up_to(group.take(), judge.known_to)?;
+        }
+        let mut open = self.begin(source)?;
+        let added = self.add(&mut open, source, judge, None);
+        if added.is_ok() {
+            *group = Some(open);
+        } else {
+            self.discard(Some(open));
+        }
+        added.map(drop)
+    }
+
+    fn begin(&mut self, source: &Source) -> Result<Group> {
+        let LogSpec { fs, dir, owner, .. } = &self.log.spec;
+        let base = source.offsets.start;
+        let needed = self.expected(source);
+        // Neither the budget nor what is to be left free holds it back: it makes room, and where there is none nothing
+        // else might.
+        let output = self.log.with_names(|| Output::begin(&**fs, dir, base, *owner))?;
+        let output =
+            output.map_err(|e| self.log.space_error("create", &FileName::Cleaned(base).path(dir), e, needed))?;
+        Ok(Group { output, bases: Vec::new(), end: base, bytes_in: 0, removed: 0, is_worth_it: false })
+    }
+
+    /// Adds what stays of a segment; not if it would make the file longer than `limit`. The group is then as it was,
+    /// as it is if the segment turns out to be unreadable.
+    fn add(&mut self, group: &mut Group, source: &Source, judge: &Judge<'_>, limit: Option<u64>) -> Result<bool, Stop> {
+        let (mark, before) = (group.output.mark(), group.output.len());
+        let path = group.output.path().to_path_buf();
+        let write_error = |e: io::Error| self.log.space_error("write", &path, e, source.known.bytes);
+        let (mut scratch, mut removed, mut changed) = (Scratch::after(&self.awaiting_before), 0, source.is_dirty());
+        let walked = self.walk(source, |batch, bytes| {
+            let put = match judge.judge(batch, &mut scratch)? {
+                Verdict::Same => group.output.put(bytes),
+                Verdict::Changed { removed: gone } => {
+                    (removed, changed) = (removed + u64::from(gone), true);
+                    group.output.put(&scratch.out)
+                }
+                Verdict::Gone { removed: gone } => {
+                    (removed, changed) = (removed + u64::from(gone), true);
+                    Ok(())
+                }
+            };
+            put.map_err(write_error)?;
+            if limit.is_some_and(|limit| group.output.len() > limit) { Err(Stop::Enough) } else { Ok(()) }
+        });
+        match walked {
+            Ok(()) => {
+                if source.is_dirty() && source.known.bytes > 0 {
+                    self.kept = (group.output.len() - before) as f64 / source.known.bytes as f64;
+                }
+                self.awaiting_behind = scratch.awaiting_marker;
+                // Two in one is worth it by itself.
+                group.is_worth_it |= changed || !group.bases.is_empty();
+                group.bases.push(source.offsets.start);
+                group.end = source.offsets.end;
+                group.bytes_in += source.known.bytes;
+                group.removed += removed;
+                Ok(true)
+            }
+            Err(stop @ (Stop::Enough | Stop::Unreadable)) => {
+                group.output.go_back_to(mark).map_err(write_error)?;
+                if matches!(stop, Stop::Enough) { Ok(false) } else { Err(stop) }
+            }
+            Err(stop) => Err(stop),
+        }
+    }
+
+    fn finish(&mut self, group: Option<Group>, lesson: &Lesson) -> Result<()> {
+        self.finish_up_to(group, lesson.known_to)
+    }
+
+    /// Ends the file and puts it in the place of what it covers.
+    fn finish_up_to(&mut self, group: Option<Group>, known_to: Offset) -> Result<()> {
+        let Some(group) = group else { return Ok(()) };
+        if !group.is_worth_it || self.is_overtaken {
+            self.discard(Some(group));
+            return Ok(());
+        }
+        let Group { output, bases, end, bytes_in, removed, .. } = group;
+        let (path, needed) = (output.path().to_path_buf(), output.len());
+        let finished = output.finish(end, known_to.min(end));
+        let swapped = finished
+            .map_err(|e| self.log.space_error("write", &path, e, needed))
+            .and_then(|segment| self.log.before_losing(end).map(|()| segment))
+            .and_then(|segment| self.log.swap(self.memory, &bases, Arc::new(segment)));
+        match swapped {
+            Ok(Some(bytes_out)) => {
+                self.done.segments_before += bases.len();
+                self.done.segments_after += 1;
+                self.done.bytes_in += bytes_in;
+                self.done.bytes_out += bytes_out;
+                self.done.records_removed += removed;
+                Ok(())
+            }
+            // Retention was there meanwhile.
+            Ok(None) => {
+                self.is_overtaken = true;
+                Ok(())
+            }
+            Err(error) => {
+                self.log.remove_output(bases[0]);
+                Err(error)
+            }
+        }
+    }
+
+    /// Throws away what was written.
+    fn discard(&self, group: Option<Group>) {
+        if let Some(group) = group {
+            let LogSpec { fs, .. } = &self.log.spec;
+            // What stays is removed by the next open.
+            let _ = self.log.with_names(|| fs.remove(group.output.path()));
+        }
+    }
+}
+
+/// How a new file takes the place of old ones.
+impl Log {
+    pub(super) fn remove_output(&self, base: Offset) {
+        let LogSpec { fs, dir, .. } = &self.spec;
+        let _ = self.with_names(|| fs.remove(&FileName::Cleaned(base).path(dir)));
+    }
+
+    /// Gives a whole file the place of those that it covers; its size, or `None` if they are not there any more.
+    fn swap(&self, memory: &mut Memory, bases: &[Offset], segment: Arc<Segment>) -> Result<Option<u64>> {
+        let segments = &self.segments;
+        let base = segment.base_offset();
+        let _arranging = segments.arrange();
+        if !segments.are_there(bases) || bases.is_empty() && segment.end_offset() <= self.start() {
+            self.remove_output(base);
+            return Ok(None);
+        }
+        self.rename(FileName::Cleaned(base), FileName::Swap(base))?;
+        // From here on the next open would finish it, whatever this session does.
+        if let Err(error) = self.put_in_place(bases, &segment) {
+            memory.stuck.push(segment);
+            memory.failure = Some(error.clone());
+            return Err(error);
+        }
+        let known = Known {
+            compacted: segment.compacted().copied(),
+            bytes: segment.size(),
+            is_left_alone: false,
+            first_time: AGE_UNKNOWN,
+        };
+        memory.known.retain(|base, _| !bases.contains(base));
+        memory.known.insert(base, known);
+        Ok(Some(segment.size()))
+    }
+
+    fn put_in_place(&self, bases: &[Offset], segment: &Arc<Segment>) -> Result<()> {
+        let Log { segments, spec: LogSpec { fs, dir, .. }, .. } = self;
+        if !seeded_bug!("compaction_swap_not_durable") {
+            self.sync_dir()?;
+        }
+        segments.replace(bases, segment);
+        let first = segment.base_offset();
+        let covered = bases.strip_prefix(&[first]).unwrap_or(bases);
+        for base in covered {
+            let remove = |name: FileName| self.with_names(|| fs.remove(&name.path(dir)));
+            // There may be none.
+            let _ = remove(FileName::Index(*base))?;
+            match remove(FileName::Segment(*base))? {
+                // That may be what is repaired.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                removed => removed.map_err(|e| Error::io("remove", FileName::Segment(*base).path(dir), e))?,
+            }
+        }
+        if !covered.is_empty() {
+            // As long as one of them may come back, the name that tells so has to stay.
+            self.sync_dir()?;
+        }
+        self.rename(FileName::Swap(first), FileName::Segment(first))?;
+        let _ = self.with_names(|| segment.write_index(&**fs));
+        Ok(())
+    }
+
+    fn rename(&self, from: FileName, to: FileName) -> Result<()> {
+        let LogSpec { fs, dir, .. } = &self.spec;
+        let (from, to) = (from.path(dir), to.path(dir));
+        self.with_names(|| fs.rename(&from, &to))?.map_err(|e| Error::io("rename", &from, e))
+    }
+
+    fn sync_dir(&self) -> Result<()> {
+        let LogSpec { fs, dir, .. } = &self.spec;
+        fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e))
+    }
+
+    /// Changes names, if the directory is still this log's.
+    pub(super) fn with_names<R>(&self, change: impl FnOnce() -> R) -> Result<R> {
+        let compactor = &self.compactor;
+        let _names = compactor.names.lock();
+        compactor.check()?;
+        Ok(change())
+    }
+}
+
+fn note_producer(producers: &mut HashMap<i64, Offset>, batch: &BatchView<'_>) {
+    let header = batch.header();
+    if header.producer_id >= 0 && !header.is_control() {
+        let last = producers.entry(header.producer_id).or_default();
+        *last = header.base_offset.max(*last);
+    }
+}

@@ -1,0 +1,155 @@
+//! A topic's settings as they are at the moment: they may be altered while its logs are written.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::common::config::TopicConfig;
+use crate::common::error::{Error, Result};
+use crate::common::types::{Timestamp, TopicName};
+use crate::platform::sync::plain::RwLock;
+use crate::platform::sync::{AtomicU64, Ordering};
+use crate::platform::time::Clock;
+
+/// What stands for a setting that is off.
+const NEVER: u64 = u64::MAX;
+
+/// Kafka's default for `message.timestamp.after.max.ms`. Retention always trusts timestamps that are less far ahead.
+const TRUSTED_AHEAD_MS: u64 = 3_600_000;
+
+/// The settings that all partitions of a topic share. What is asked for with every append is had without a lock.
+#[derive(Debug)]
+pub(crate) struct Settings {
+    /// Guards the pointer.
+    config: RwLock<Arc<TopicConfig>>,
+    segment_bytes: AtomicU64,
+    max_message_bytes: AtomicU64,
+    flush_messages: AtomicU64,
+    flush_ms: AtomicU64,
+    segment_age_ms: AtomicU64,
+    timestamp_before_ms: AtomicU64,
+    timestamp_after_ms: AtomicU64,
+    /// 1 where old records of a key are let go.
+    compacts: AtomicU64,
+}
+
+impl Settings {
+    pub(crate) fn new(config: Arc<TopicConfig>) -> Self {
+        let settings = Self {
+            config: RwLock::new(Arc::clone(&config)),
+            segment_bytes: AtomicU64::new(0),
+            max_message_bytes: AtomicU64::new(0),
+            flush_messages: AtomicU64::new(0),
+            flush_ms: AtomicU64::new(0),
+            segment_age_ms: AtomicU64::new(0),
+            timestamp_before_ms: AtomicU64::new(0),
+            timestamp_after_ms: AtomicU64::new(0),
+            compacts: AtomicU64::new(0),
+        };
+        settings.alter(config);
+        settings
+    }
+
+    /// All of them, as they were last altered.
+    pub(crate) fn config(&self) -> Arc<TopicConfig> {
+        Arc::clone(&self.config.read())
+    }
+
+    /// Other settings hold from now on. Each counts from the next time that it is looked at.
+    pub(crate) fn alter(&self, config: Arc<TopicConfig>) {
+        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(NEVER);
+        let set = |cell: &AtomicU64, value| {
+            // Relaxed: each number stands for itself; that an old one is used once more harms nothing.
+            cell.store(value, Ordering::Relaxed);
+        };
+        set(&self.segment_bytes, config.segment_file_bytes());
+        set(&self.max_message_bytes, u64::from(config.max_message_bytes));
+        set(&self.flush_messages, config.flush_messages.unwrap_or(NEVER));
+        set(&self.flush_ms, config.flush_interval.map_or(NEVER, millis));
+        // Only sealed segments are compacted.
+        set(
+            &self.segment_age_ms,
+            millis(config.segment_age.min(config.compaction_deadline().unwrap_or(Duration::MAX))),
+        );
+        let limit = |limit: Option<Duration>| limit.or(config.timestamp_difference_max).map_or(NEVER, millis);
+        set(&self.timestamp_before_ms, limit(config.timestamp_before_max));
+        set(&self.timestamp_after_ms, limit(config.timestamp_after_max));
+        set(&self.compacts, u64::from(config.cleanup_policy.compacts()));
+        *self.config.write() = config;
+    }
+
+    /// Size of the next segment.
+    pub(crate) fn segment_bytes(&self) -> u64 {
+        get(&self.segment_bytes)
+    }
+
+    /// The largest batch.
+    pub(crate) fn max_message_bytes(&self) -> usize {
+        get(&self.max_message_bytes) as usize
+    }
+
+    /// Records that may be unsynced.
+    pub(crate) fn flush_messages(&self) -> Option<u64> {
+        Some(get(&self.flush_messages)).filter(|records| *records != NEVER)
+    }
+
+    /// How long a record may be unsynced.
+    pub(crate) fn flush_interval(&self) -> Option<Duration> {
+        Some(get(&self.flush_ms)).filter(|ms| *ms != NEVER).map(Duration::from_millis)
+    }
+
+    /// Whether old records of a key are let go, so that every record must have one.
+    pub(crate) fn compacts(&self) -> bool {
+        get(&self.compacts) != 0
+    }
+
+    /// How old a segment's first record may be before another one is begun, in milliseconds.
+    pub(crate) fn segment_age_ms(&self) -> u64 {
+        get(&self.segment_age_ms)
+    }
+
+    /// Returns the timestamps that records may have now, or `None` if the topic has no limit.
+    pub(crate) fn timestamp_window(&self, clock: &Clock) -> Option<TimestampWindow> {
+        let (before, after) = (get(&self.timestamp_before_ms), get(&self.timestamp_after_ms));
+        (before != NEVER || after != NEVER).then(|| {
+            let now = clock.now().0;
+            let (earliest, latest) = (now.saturating_sub_unsigned(before), now.saturating_add_unsigned(after));
+            TimestampWindow { earliest: Timestamp(earliest), latest: Timestamp(latest) }
+        })
+    }
+
+    /// Returns how many milliseconds a timestamp may be ahead of the clock and still decide its record's age.
+    pub(crate) fn trusted_ahead_ms(&self) -> u64 {
+        match get(&self.timestamp_after_ms) {
+            NEVER => TRUSTED_AHEAD_MS,
+            allowed => allowed.max(TRUSTED_AHEAD_MS),
+        }
+    }
+}
+
+/// The timestamps that a topic accepts at one moment, both ends included.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TimestampWindow {
+    earliest: Timestamp,
+    latest: Timestamp,
+}
+
+impl TimestampWindow {
+    /// Returns whether a record may have this timestamp. As in Kafka, one without a timestamp is always accepted.
+    pub(crate) fn allows(self, timestamp: Timestamp) -> bool {
+        timestamp == Timestamp(-1) || (self.earliest..=self.latest).contains(&timestamp)
+    }
+
+    /// Checks the timestamp of a record for `topic`.
+    pub(crate) fn check(self, timestamp: Timestamp, topic: &TopicName) -> Result<()> {
+        if self.allows(timestamp) {
+            return Ok(());
+        }
+        let Self { earliest, latest } = self;
+        Err(Error::InvalidTimestamp { topic: topic.to_string(), timestamp, earliest, latest })
+    }
+}
+
+fn get(cell: &AtomicU64) -> u64 {
+    // Relaxed: as in `Settings::alter`.
+    cell.load(Ordering::Relaxed)
+}

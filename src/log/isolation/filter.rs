@@ -1,0 +1,169 @@
+//! `read_committed` for one reader of one partition.
+//!
+//! Batches outside transactions pass after a look at their header. At a transactional batch the filter scans ahead for
+//! the marker, and then delivers the batch, drops it, or leaves the cursor in front of it until the marker is appended.
+
+use std::sync::Arc;
+
+use crate::common::error::{Damage, Error, Result};
+use crate::common::types::Offset;
+use crate::log::Log;
+use crate::log::cursor::{Cursor, Fetched};
+use crate::log::isolation::TransactionCoordinator;
+use crate::log::isolation::scan::TransactionScan;
+
+/// How far one step scans ahead, so that short transactions share the cost of positioning a cursor.
+const SCAN_BYTES: usize = 256 << 10;
+
+/// Hides aborted and undecided batches from a cursor's reader.
+pub(crate) struct ReadCommittedFilter {
+    /// `None` in a build without the feature `network`, and after the broker was dropped.
+    coordinator: Option<Arc<dyn TransactionCoordinator>>,
+    /// Where the last call left the cursor. If it is elsewhere now, the reader has moved it.
+    position: Option<Offset>,
+    /// Where the reader began or last moved to. A transaction that is open there holds it back too.
+    start: Offset,
+    scan: Option<TransactionScan>,
+    /// The end of the batch in front of which the cursor waits.
+    blocked: Option<Offset>,
+    skipped: Vec<Damage>,
+}
+
+impl ReadCommittedFilter {
+    pub(crate) fn new(coordinator: Option<Arc<dyn TransactionCoordinator>>) -> Self {
+        Self { coordinator, position: None, start: 0, scan: None, blocked: None, skipped: Vec::new() }
+    }
+
+    /// Returns the next batch that is neither aborted nor behind an open transaction, as
+    /// [`Cursor::next_when_repaired`] does. After `None` the cursor is behind the aborted batches that were dropped.
+    ///
+    /// # Errors
+    /// Those of the cursor. [`Error::Damaged`] for a batch whose marker may be among corrupt batches.
+    /// [`Error::Unsupported`] at an open transaction that no coordinator is going to end.
+    pub(crate) fn next(&mut self, log: &Arc<Log>, cursor: &mut Cursor, visible: Offset) -> Result<Option<Fetched>> {
+        if self.position != Some(cursor.position()) {
+            self.restart(log, cursor.position());
+        }
+        let next = self.next_committed(log, cursor, visible);
+        self.position = Some(cursor.position());
+        next
+    }
+
+    /// Returns `None` unless the reader waits for a marker, and then whether the log has more to look at.
+    pub(crate) fn blocked_has_news(&self, log: &Log, cursor: &Cursor) -> Option<bool> {
+        let is_blocked = self.blocked.is_some() && self.position == Some(cursor.position());
+        self.scan.as_ref().filter(|_| is_blocked).map(|scan| scan.can_advance(log))
+    }
+
+    /// Returns the batches that were skipped since the last call because their outcome is unknown.
+    pub(crate) fn take_skipped(&mut self) -> Vec<Damage> {
+        std::mem::take(&mut self.skipped)
+    }
+
+    fn restart(&mut self, log: &Log, position: Offset) {
+        // Without an answer the reader may pass a transaction that began before `position`. It still gets none of its
+        // records before the marker.
+        let stable = self.coordinator.as_ref().and_then(|it| it.last_stable_offset(log.place(), position).ok());
+        let stable = stable.map(|stable| stable.max(log.start())).filter(|stable| *stable < position);
+        (self.start, self.scan, self.blocked) = (position, stable.map(TransactionScan::new), None);
+    }
+
+    fn next_committed(&mut self, log: &Arc<Log>, cursor: &mut Cursor, visible: Offset) -> Result<Option<Fetched>> {
+        if let Some(end) = self.blocked.take()
+            && cursor.position() >= log.start()
+            && !self.scan_to(log, end)?
+        {
+            return Ok(None);
+        }
+        loop {
+            let position = cursor.position();
+            let Some(fetched) = cursor.next_when_repaired(visible)? else { return Ok(None) };
+            let position = position.max(fetched.base_offset());
+            match self.judge(log, &fetched, position) {
+                Ok(Verdict::Deliver) => return Ok(Some(fetched)),
+                Ok(Verdict::Drop) => {}
+                waits_or_failed => {
+                    cursor.seek(position);
+                    return waits_or_failed.map(|_| None);
+                }
+            }
+        }
+    }
+
+    /// Decides on a batch that is read from `position` on.
+    fn judge(&mut self, log: &Arc<Log>, fetched: &Fetched, position: Offset) -> Result<Verdict> {
+        let has_outcome = is_transactional_data(fetched)?;
+        let is_passed = |scan: &mut TransactionScan| {
+            let is_behind = scan.next < position || scan.next == position && !has_outcome;
+            is_behind && scan.next >= self.start && scan.first_open().is_none()
+        };
+        self.scan.take_if(is_passed);
+        if self.scan.is_none() && !has_outcome {
+            return Ok(Verdict::Deliver);
+        }
+        self.scan.get_or_insert_with(|| TransactionScan::new(position)).forget_before(position);
+        if !self.scan_to(log, fetched.end_offset())? {
+            return Ok(Verdict::Wait);
+        }
+        let Some(scan) = self.scan.as_ref().filter(|_| has_outcome) else { return Ok(Verdict::Deliver) };
+        if position < scan.from.max(log.start()) {
+            // Retention overtook the reader, and may have deleted the marker before the scan got there.
+            let (partition, first, end) = (log.partition().clone(), log.start(), log.end());
+            return Err(Error::OffsetOutOfRange { partition, offset: position, first, end });
+        }
+        if let Some(doubt) = scan.in_doubt.iter().find(|doubt| doubt.offsets.contains(&position)) {
+            let reason = "the marker of their transaction may be among the corrupt batches at that byte";
+            let damage = Damage { from: position, to: fetched.end_offset(), reason, ..Damage::clone(&doubt.damage) };
+            if !doubt.may_skip {
+                return Err(Error::Damaged(Arc::new(damage)));
+            }
+            self.skipped.push(damage);
+            return Ok(Verdict::Drop);
+        }
+        let is_hidden = scan.aborted.end_of(position).or(scan.empty.end_of(position)).is_some();
+        Ok(if is_hidden || is_compacted_away(log, fetched, position)? { Verdict::Drop } else { Verdict::Deliver })
+    }
+
+    /// Scans until every transaction before `end` is decided. Returns false if the reader has to wait for that.
+    fn scan_to(&mut self, log: &Arc<Log>, end: Offset) -> Result<bool> {
+        let Some(scan) = &mut self.scan else { return Ok(true) };
+        while scan.stable_end() < end && scan.advance(log, SCAN_BYTES)? {}
+        if scan.stable_end() >= end {
+            return Ok(true);
+        }
+        if self.coordinator.is_none() && !log.is_replica() {
+            let remedy = match cfg!(feature = "network") {
+                true => "keep the `Broker` until the consumer is built",
+                false => "enable the feature `network`, or run `headwater serve` on the directory until it times out",
+            };
+            let (partition, offset) = (log.partition(), scan.stable_end());
+            let what = format!("{partition} has an open transaction at offset {offset} that nothing can end; {remedy}");
+            return Err(Error::Unsupported { what });
+        }
+        self.blocked = Some(end);
+        Ok(false)
+    }
+}
+
+enum Verdict {
+    Deliver,
+    Drop,
+    Wait,
+}
+
+fn is_transactional_data(fetched: &Fetched) -> Result<bool> {
+    let header = *fetched.batch()?.header();
+    Ok(header.is_transactional() && !header.is_control())
+}
+
+/// Returns whether compaction has removed a batch that a slow reader still has from the replaced segment.
+///
+/// Its abort marker may be gone too, and the scan has then taken the producer's next commit for the batch's own.
+fn is_compacted_away(log: &Arc<Log>, fetched: &Fetched, position: Offset) -> Result<bool> {
+    if !log.settings().compacts() || log.remote().is_some() {
+        return Ok(false);
+    }
+    let current = Cursor::new(Arc::clone(log), position).next(log.end())?;
+    let current = current.filter(|current| current.base_offset() < fetched.end_offset());
+    current.map_or(Ok(true), |current| Ok(!is_transactional_data(&current)?))
+}

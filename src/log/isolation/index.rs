@@ -1,0 +1,149 @@
+//! Lag without transaction markers and aborted records.
+//!
+//! Nothing on disk says where they are, so the index scans the backlog when somebody asks, and remembers the result. A
+//! partition without transactions is never scanned.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::batch::BatchView;
+use crate::common::config::Visibility;
+use crate::common::types::Offset;
+use crate::log::Log;
+use crate::log::isolation::scan::TransactionScan;
+use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::{AtomicU64, Ordering};
+
+/// How much of the log one question about lag may read. Offsets beyond that count as records until a later question.
+pub(crate) const LAG_SCAN_BYTES: usize = 16 << 20;
+const STEP_BYTES: usize = 256 << 10;
+/// Scans per partition. Readers that are far apart have one each.
+const SCANS_MAX: usize = 8;
+/// Ranges per scan, about 2 MiB.
+const RANGES_MAX: usize = 64 << 10;
+
+/// Which records count as lag. Markers never do.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Counted {
+    /// All, for a `read_uncommitted` consumer.
+    All,
+    /// All but aborted ones, for a group: the broker does not know the isolation level of its members.
+    NotAborted,
+    /// Those that a `read_committed` reader can get now.
+    Committed,
+}
+
+/// Where a partition has markers and aborted records.
+#[derive(Debug)]
+pub(crate) struct TransactionIndex {
+    /// No transactional batch lies at or after this offset.
+    end: AtomicU64,
+    /// The most recently used scan is last. Held while the log is read; only those who ask for lag take it.
+    scans: Mutex<Vec<TransactionScan>>,
+    /// Markers and aborted records that retention may delete although a reader is positioned at them.
+    released: Mutex<Vec<Range<Offset>>>,
+}
+
+impl TransactionIndex {
+    pub(crate) fn new() -> Self {
+        Self { end: AtomicU64::new(0), scans: Mutex::default(), released: Mutex::default() }
+    }
+
+    /// Records that there may be transactional batches before `end`.
+    pub(crate) fn expect_before(&self, end: Offset) {
+        // Relaxed: the writer calls this before it publishes the batch, and readers load the log's end first.
+        self.end.fetch_max(end, Ordering::Relaxed);
+    }
+
+    /// Takes notice of a batch that is about to be appended.
+    pub(crate) fn note(&self, batch: &BatchView<'_>) {
+        if batch.header().is_transactional() {
+            self.expect_before(Offset::MAX);
+        }
+    }
+
+    /// Counts the records in `offsets`. The result is an upper bound for a log on another node, for one that cannot be
+    /// read, and beyond [`LAG_SCAN_BYTES`].
+    pub(crate) fn lag(&self, log: &Arc<Log>, offsets: Range<Offset>, counted: Counted) -> u64 {
+        let offsets = self.skip_released(offsets.start)..offsets.end;
+        let count = |scan: &mut TransactionScan| {
+            let scan_end = self.end().min(log.visible_end(Visibility::Committed));
+            let mut steps = 0..LAG_SCAN_BYTES / STEP_BYTES;
+            while scan.next < scan_end && scan.len() < RANGES_MAX && steps.next().is_some() && step(scan, log) {}
+            let first_open = scan.first_open().filter(|_| counted == Counted::Committed && scan.next >= scan_end);
+            let offsets = offsets.start..first_open.map_or(offsets.end, |first| first.min(offsets.end));
+            let aborted = if counted == Counted::All { 0 } else { scan.aborted.count(&offsets) };
+            offsets.end.saturating_sub(offsets.start) - scan.empty.count(&offsets) - aborted
+        };
+        let all = offsets.end.saturating_sub(offsets.start);
+        if all == 0 { 0 } else { self.with_scan(log, offsets.start, count).unwrap_or(all) }
+    }
+
+    /// Returns the first offset from `position` on that is not known to be a marker or an aborted record, after reading
+    /// at most about `bytes`.
+    pub(crate) fn next_readable(&self, log: &Arc<Log>, position: Offset, bytes: usize) -> Offset {
+        let mut next = self.skip_released(position);
+        if next < log.start() {
+            return position;
+        }
+        self.with_scan(log, next, |scan| {
+            let (mut steps, mut has_more) = (0..bytes / STEP_BYTES, true);
+            loop {
+                while let Some(end) = scan.empty.end_of(next).or(scan.aborted.end_of(next)) {
+                    next = end;
+                }
+                if next < scan.stable_end() || !has_more || steps.next().is_none() {
+                    break;
+                }
+                has_more = step(scan, log);
+            }
+        });
+        next
+    }
+
+    /// Records that retention may delete these markers and aborted records without waiting for a reader.
+    pub(crate) fn release(&self, log: &Log, offsets: Range<Offset>) {
+        let mut released = self.released.lock();
+        released.retain(|range| range.end >= log.start() && *range != offsets);
+        released.push(offsets);
+    }
+
+    /// Returns the offset after the [released](Self::release) offsets at `position`, or `position` if there are none. A
+    /// reader that finds them deleted continues there, and has missed nothing.
+    pub(crate) fn skip_released(&self, mut position: Offset) -> Offset {
+        let released = self.released.lock();
+        while let Some(range) = released.iter().find(|range| range.contains(&position)) {
+            position = range.end;
+        }
+        position
+    }
+
+    fn end(&self) -> Offset {
+        // Relaxed: see `expect_before`.
+        self.end.load(Ordering::Relaxed)
+    }
+
+    /// Calls `read` with a scan that covers `position`. Returns `None` if there is nothing to scan here.
+    fn with_scan<R>(&self, log: &Log, position: Offset, read: impl FnOnce(&mut TransactionScan) -> R) -> Option<R> {
+        let position = position.max(log.start());
+        if position >= self.end() || log.remote().is_some() {
+            return None;
+        }
+        let mut scans = self.scans.lock();
+        scans.retain(|scan| scan.next >= log.start());
+        let covering = scans.iter().rposition(|scan| (scan.from..=scan.next).contains(&position));
+        let mut scan = covering.map_or_else(|| TransactionScan::new(position), |at| scans.remove(at));
+        scan.forget_before(if scan.len() >= RANGES_MAX { position } else { log.start() });
+        let result = read(&mut scan);
+        if scans.len() == SCANS_MAX {
+            scans.remove(0);
+        }
+        scans.push(scan);
+        Some(result)
+    }
+}
+
+/// Scans on, and returns whether there is more. Read errors are left to those who read the records.
+fn step(scan: &mut TransactionScan, log: &Arc<Log>) -> bool {
+    scan.advance(log, STEP_BYTES).unwrap_or(false)
+}

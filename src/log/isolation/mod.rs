@@ -1,0 +1,41 @@
+//! Transactions as readers see them: which records are committed, and which offsets hold nothing to read.
+//!
+//! Readers take the outcome of a transaction from its marker in the log, not from the transaction coordinator. That
+//! works wherever a log can be read: on any node, in a broker that is only connected to a cluster, and in a build without
+//! the feature `network`. It relies on one invariant: while a batch of a transaction is in the log, so is its marker.
+
+pub(crate) mod scan;
+pub(crate) mod filter;
+pub(crate) mod index;
+
+use crate::common::error::Result;
+use crate::common::types::{Offset, PartitionId, TopicId};
+
+/// The internal topic of the transaction coordinator. A broker without it has never had a transaction.
+pub(crate) const TRANSACTION_TOPIC: &str = "__transaction_state"; // F-23
+
+/// Which records of transactions a consumer reads. Only Kafka clients write transactions; all other records are the
+/// same at both levels. See [`ConsumerBuilder::isolation_level`](crate::ConsumerBuilder::isolation_level).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[doc(alias = "isolation.level")]
+pub enum IsolationLevel {
+    /// Every record as soon as it is appended, also those of open and aborted transactions.
+    #[default]
+    ReadUncommitted,
+    /// No record of an aborted transaction, and nothing from the first record of an open transaction on (the last stable
+    /// offset).
+    ReadCommitted,
+}
+
+/// The transaction coordinator, as the layers below it need it. It aborts timed-out transactions while anybody holds it.
+pub(crate) trait TransactionCoordinator: Send + Sync {
+    /// Returns the offset at which the oldest open transaction of a partition begins, or `end` if that is lower.
+    ///
+    /// # Errors
+    /// Why the transaction log cannot be read.
+    fn last_stable_offset(&self, partition: (TopicId, PartitionId), end: Offset) -> Result<Offset>;
+
+    /// Starts the timer for transaction timeouts, unless it runs.
+    #[cfg(feature = "network")]
+    fn start_timer(&self);
+}

@@ -1,0 +1,109 @@
+//! A snapshot for the recorder of the crate `metrics`, whichever the process has.
+
+use ::metrics::{Key, Label, Level, Metadata, with_recorder};
+
+use crate::monitoring::Snapshot;
+use crate::monitoring::metric_families::{FAMILIES, Kind};
+
+static METADATA: Metadata<'static> = Metadata::new("headwater", Level::INFO, None);
+
+/// Tells every figure. Without a recorder that is nobody's.
+pub(super) fn record(snapshot: &Snapshot) {
+    with_recorder(|recorder| {
+        for family in FAMILIES {
+            match family.kind {
+                Kind::Counter => recorder.describe_counter(family.name.into(), None, family.help.into()),
+                Kind::Gauge => recorder.describe_gauge(family.name.into(), None, family.help.into()),
+            }
+            family.each(snapshot, |labels, value| {
+                let labels: Vec<_> = labels.iter().map(|(name, value)| Label::new(*name, value.to_string())).collect();
+                let key = Key::from_parts(family.name, labels);
+                match family.kind {
+                    // Recorders count in whole numbers.
+                    Kind::Counter => recorder.register_counter(&key, &METADATA).absolute(value as u64),
+                    Kind::Gauge => recorder.register_gauge(&key, &METADATA).set(value),
+                }
+            });
+        }
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::sync::Arc;
+
+    use ::metrics::{Counter, CounterFn, Gauge, GaugeFn, Histogram, KeyName, Recorder, SharedString, Unit};
+
+    use super::*;
+    use crate::broker::Broker;
+    use crate::common::record::Record;
+    use crate::platform::sync::plain::Mutex;
+
+    /// What an exporter would have.
+    #[derive(Default)]
+    struct Heard(Arc<Mutex<BTreeMap<String, f64>>>);
+
+    struct One(String, Arc<Mutex<BTreeMap<String, f64>>>);
+
+    impl CounterFn for One {
+        fn increment(&self, _: u64) {
+            unreachable!("counters are told as they stand");
+        }
+
+        fn absolute(&self, value: u64) {
+            self.1.lock().insert(self.0.clone(), value as f64);
+        }
+    }
+
+    impl GaugeFn for One {
+        fn increment(&self, _: f64) {
+            unreachable!("gauges are told as they stand");
+        }
+
+        fn decrement(&self, _: f64) {
+            unreachable!("gauges are told as they stand");
+        }
+
+        fn set(&self, value: f64) {
+            self.1.lock().insert(self.0.clone(), value);
+        }
+    }
+
+    impl Recorder for Heard {
+        fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+        fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+        fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+        fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
+            Counter::from_arc(Arc::new(One(key.to_string(), Arc::clone(&self.0))))
+        }
+
+        fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
+            Gauge::from_arc(Arc::new(One(key.to_string(), Arc::clone(&self.0))))
+        }
+
+        fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {
+            Histogram::noop()
+        }
+    }
+
+    #[test]
+    fn a_recorder_hears_now_and_at_each_pass_of_the_housekeeper() {
+        let broker = Broker::in_memory().expect("a broker");
+        let topic = broker.topic("orders").create().expect("a topic");
+        let mut producer = topic.producer().expect("a producer");
+        let heard = Heard::default();
+        let records = || {
+            let figures = heard.0.lock();
+            let is_meant = |key: &&String| key.contains("messagesin") && key.contains("orders");
+            figures.keys().find(is_meant).map(|key| figures[key])
+        };
+        producer.send(Record::new("v")).expect("sent");
+        ::metrics::with_local_recorder(&heard, || broker.record_metrics()).expect("recorded");
+        assert_eq!(records(), Some(1.0));
+        producer.send(Record::new("v")).expect("sent");
+        ::metrics::with_local_recorder(&heard, || broker.housekeep()).expect("kept");
+        assert_eq!(records(), Some(2.0));
+    }
+}

@@ -1,0 +1,6 @@
+//! Networking code that the Kafka listener, the cluster and the dashboard share: TLS, SASL, HTTP and task helpers.
+
+pub(crate) mod task;
+pub(crate) mod security;
+pub(crate) mod http;
+pub(crate) mod stream;

@@ -1,0 +1,13 @@
+//! Who is let in over the network, and what is hidden from those on the way.
+
+pub(crate) mod random;
+pub(crate) mod scram;
+pub(crate) mod sasl;
+pub(crate) mod auth_state;
+pub(crate) mod users;
+#[cfg(feature = "tls")]
+pub(crate) mod x509_name;
+#[cfg(feature = "tls")]
+pub(crate) mod tls;
+#[cfg(all(test, feature = "tls"))]
+pub(crate) mod test_ca;

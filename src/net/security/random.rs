@@ -1,0 +1,18 @@
+//! Random bytes from the system, for what nobody may guess: salts, nonces, secrets.
+
+use std::io;
+use std::sync::Arc;
+
+use crate::common::error::{Error, Result};
+
+/// # Errors
+/// [`Error::Io`] if the system has none.
+pub(crate) fn random<const N: usize>() -> Result<[u8; N]> {
+    let mut bytes = [0; N];
+    getrandom::fill(&mut bytes).map_err(|error| Error::Io {
+        what: "read random bytes from",
+        path: "the system".into(),
+        source: Arc::new(io::Error::from(error)),
+    })?;
+    Ok(bytes)
+}

@@ -1,0 +1,65 @@
+//! A certificate authority that lives as long as a test.
+
+use std::sync::Arc;
+
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
+
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+
+use crate::net::security::tls::{self, Tls};
+
+/// Signs certificates.
+pub(crate) struct Authority {
+    issuer: Issuer<'static, KeyPair>,
+    /// Its own certificate, in PEM.
+    pub(crate) certificate: String,
+}
+
+/// A certificate and its key, in PEM.
+pub(crate) struct Signed {
+    pub(crate) certificate: String,
+    pub(crate) key: String,
+}
+
+impl Authority {
+    pub(crate) fn new(name: &str) -> Self {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        let key = KeyPair::generate().expect("made for a test");
+        let certificate = params.self_signed(&key).expect("made for a test").pem();
+        Self { issuer: Issuer::new(params, key), certificate }
+    }
+
+    /// For whoever is reached at `host`, a name or an address.
+    pub(crate) fn sign(&self, host: &str) -> Signed {
+        self.sign_params(CertificateParams::new([host.to_string()]).expect("made for a test"))
+    }
+
+    pub(crate) fn sign_params(&self, params: CertificateParams) -> Signed {
+        let key = KeyPair::generate().expect("made for a test");
+        Signed {
+            certificate: params.signed_by(&key, &self.issuer).expect("made for a test").pem(),
+            key: key.serialize_pem(),
+        }
+    }
+
+    /// What a node at `host` shows, and believes.
+    pub(crate) fn tls(&self, host: &str) -> Tls {
+        let signed = self.sign(host);
+        Tls::pem_bytes(signed.certificate, signed.key, &self.certificate).expect("made for a test")
+    }
+
+    /// For a client that believes this authority and has no certificate.
+    pub(crate) fn stranger(&self) -> Arc<ClientConfig> {
+        let mut roots = RootCertStore::empty();
+        roots
+            .add(CertificateDer::from_pem_slice(self.certificate.as_bytes()).expect("made for a test"))
+            .expect("made for a test");
+        let builder = ClientConfig::builder_with_provider(tls::provider()).with_safe_default_protocol_versions();
+        Arc::new(builder.expect("made for a test").with_root_certificates(roots).with_no_client_auth())
+    }
+}

@@ -1,0 +1,387 @@
+//! Users: who may log in at a port, and what is kept of their passwords, as the ledger `__users` (F-26).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::broker::Broker;
+use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::state_store::changelog::{Change, Strange, after_version};
+use crate::broker::state_store::table::{Ledger, Table};
+use crate::common::error::{Error, Result};
+use crate::net::security::random::random;
+use crate::net::security::sasl::SaslMechanism;
+use crate::net::security::scram::{Credential, ITERATIONS_MIN, ScramHash};
+use crate::platform::sync::plain::Mutex;
+
+const KEY_CREDENTIAL: u16 = 1; // F-26
+const KEY_SECRET: u16 = 2; // F-26
+const VALUE: u16 = 1; // F-26
+
+const MALFORMED: Strange = Strange::Malformed("it is not what is kept of a password");
+
+/// The longest name in bytes. Kafka has no limit; no name is that long.
+const NAME_LEN_MAX: usize = 249;
+/// Bytes of the salt of passwords that are set here.
+pub(crate) const SALT_LEN: usize = 16;
+
+impl Broker {
+    /// Who may log in at this broker's ports, by name and password: see [`Sasl`](crate::Sasl). With the feature
+    /// `network`.
+    pub fn users(&self) -> Users {
+        Users { broker: self.clone() }
+    }
+}
+
+/// The users of a broker, kept with it. Of a password there is only what checks it: PBKDF2 with 4,096 rounds of SHA-256
+/// and of SHA-512, as SCRAM wants it.
+///
+/// What is changed here holds for whoever logs in from then on. Who is in stays, up to the port's
+/// [session lifetime](crate::Sasl::session_lifetime).
+///
+/// ```
+/// use headwater::Broker;
+/// # fn main() -> headwater::Result<()> {
+/// let broker = Broker::in_memory()?;
+/// broker.users().add("billing", "correct horse battery staple")?;
+/// assert_eq!(broker.users().list()?[0].name, "billing");
+///
+/// assert!(broker.users().remove("billing")?);
+/// assert!(!broker.users().remove("billing")?); // nobody is called so any more
+/// assert_eq!(broker.users().add("billing", "").unwrap_err().kind(), "invalid_config");
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Users {
+    broker: Broker,
+}
+
+/// A user, as [`Users::list`] tells of one.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct User {
+    /// As the client says it when it logs in.
+    pub name: String,
+    /// How the user can log in. Somebody whose password was set by Kafka's tools may have one way only.
+    pub mechanisms: Vec<SaslMechanism>,
+}
+
+impl Users {
+    /// Adds a user, or gives one that is there another password. When it returns it is on the disk.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] for an empty password, and for a name that is empty, has more than 249 bytes or a
+    /// control character. [`Error::Denied`] to whoever may not `Alter` the cluster, and to all but super users if the user
+    /// is one, or as long as there are super users and no ACLs. [`Error::Closed`], [`Error::StorageFull`], [`Error::Io`]:
+    /// nothing has changed. [`Error::Fenced`]: it holds, and may not after a power
+    /// cut. [`Error::Timeout`] without most nodes of a cluster: it may hold yet.
+    pub fn add(&self, name: &str, password: impl AsRef<[u8]>) -> Result<()> {
+        let password = password.as_ref();
+        let refuse =
+            |setting, value: String, limit: &str| Err(Error::InvalidConfig { setting, value, limit: limit.into() });
+        if !is_name(name) {
+            let name: String = name.chars().take(300).collect();
+            return refuse("user", format!("{name:?}"), "1 to 249 bytes without control characters are allowed");
+        }
+        if password.is_empty() {
+            return refuse("password", "nothing".into(), "at least one character is allowed");
+        }
+        self.broker.caller().check_alter_user(name)?;
+        let credential = |hash| Ok(Credential::new(hash, password, random::<SALT_LEN>()?.to_vec(), ITERATIONS_MIN));
+        let credentials = ScramHash::ALL.map(credential).into_iter().collect::<Result<Vec<_>>>()?;
+        alter(&self.broker, name, &[], credentials).map(drop)
+    }
+
+    /// Removes a user; false if there is none of that name. When it returns it is on the disk.
+    ///
+    /// # Errors
+    /// As [`add`](Self::add).
+    pub fn remove(&self, name: &str) -> Result<bool> {
+        self.broker.caller().check_alter_user(name)?;
+        alter(&self.broker, name, &ScramHash::ALL, Vec::new())
+    }
+
+    /// All users, in the order of their names.
+    ///
+    /// # Errors
+    /// [`Error::Denied`] to whoever may not `Describe` the cluster, [`Error::Closed`], and why they cannot be read.
+    pub fn list(&self) -> Result<Vec<User>> {
+        self.broker.caller().check(Operation::Describe, &Resource::CLUSTER)?;
+        let user = |(name, credentials): (String, Vec<Credential>)| User {
+            name,
+            mechanisms: credentials.iter().map(|credential| credential.hash.into()).collect(),
+        };
+        Ok(ledger(&self.broker)?.table().list().into_iter().map(user).collect())
+    }
+}
+
+/// Whether somebody may be called so. It may come back in logs and on terminals.
+pub(crate) fn is_name(name: &str) -> bool {
+    (1..=NAME_LEN_MAX).contains(&name.len()) && !name.contains(char::is_control)
+}
+
+/// The one ledger of a broker, once somebody has asked for it.
+#[derive(Default)]
+struct Opened(Mutex<Option<Arc<Ledger<Credentials>>>>);
+
+/// What is kept of passwords. Nothing is made for the asking.
+///
+/// # Errors
+/// As [`Ledger::open`]; [`Error::Closed`].
+pub(crate) fn ledger(broker: &Broker) -> Result<Arc<Ledger<Credentials>>> {
+    broker.registry().home().check_open()?;
+    let opened = broker.users_kept(Opened::default);
+    let mut opened = opened.0.lock();
+    if let Some(ledger) = &*opened {
+        return Ok(Arc::clone(ledger));
+    }
+    let ledger = Ledger::open(Arc::clone(broker.registry()), Credentials::new(random()?))?;
+    Ok(Arc::clone(opened.insert(Arc::new(ledger))))
+}
+
+/// Takes some of a user's credentials away and keeps others, and waits until that is on the disk. False, and nothing is
+/// done, if some were to go and none of them is there.
+///
+/// # Errors
+/// As [`Ledger::change`].
+pub(crate) fn alter(broker: &Broker, name: &str, gone: &[ScramHash], new: Vec<Credential>) -> Result<bool> {
+    let mut is_done = true;
+    ledger(broker)?.change(|credentials| {
+        let there: Vec<_> = gone.iter().filter(|hash| credentials.has(name, **hash)).collect();
+        is_done = gone.is_empty() || !there.is_empty();
+        if !is_done {
+            return Ok(Vec::new());
+        }
+        let gone = there.into_iter().map(|hash| Entry::Gone(name.into(), *hash));
+        let new = new.iter().map(|credential| Entry::Holds(name.into(), credential.clone()));
+        Ok(credentials.unnoted_secret().into_iter().chain(gone).chain(new).collect())
+    })?;
+    Ok(is_done)
+}
+
+/// What is kept of all passwords.
+#[derive(Debug)]
+pub(crate) struct Credentials(Mutex<Kept>);
+
+/// Guards only itself.
+#[derive(Debug)]
+struct Kept {
+    by_name: BTreeMap<(String, ScramHash), Credential>,
+    /// What the credentials of nobody are made of.
+    secret: Secret,
+    is_secret_noted: bool,
+}
+
+type Secret = [u8; 32];
+
+/// What holds from here on, or does no more.
+pub(crate) enum Entry {
+    Holds(String, Credential),
+    Gone(String, ScramHash),
+    Secret(Secret),
+}
+
+impl Credentials {
+    /// Nobody's. The secret is replaced by the one that was noted before, if one was.
+    fn new(secret: Secret) -> Self {
+        Self(Mutex::new(Kept { by_name: BTreeMap::new(), secret, is_secret_noted: false }))
+    }
+
+    /// What is kept of a user's password. Of somebody who is not there it is made up: always the same, and fitting none.
+    /// So a stranger who asks does not learn who is there; it takes as long, too.
+    pub(crate) fn credential(&self, name: &str, hash: ScramHash) -> Credential {
+        let kept = self.0.lock();
+        let made_up = |what: &[u8]| hash.mac(&kept.secret, &[what, name.as_bytes()]);
+        let salt = made_up(b"salt").into_iter().take(SALT_LEN).collect();
+        let (stored_key, server_key) = (made_up(b"stored"), made_up(b"server"));
+        let nobody = Credential { hash, iterations: ITERATIONS_MIN, salt, stored_key, server_key };
+        kept.by_name.get(&(name.into(), hash)).cloned().unwrap_or(nobody)
+    }
+
+    /// The same for somebody who says the password itself, whichever hash there is.
+    pub(crate) fn any_credential(&self, name: &str) -> Credential {
+        let hash = ScramHash::ALL.into_iter().find(|hash| self.has(name, *hash));
+        self.credential(name, hash.unwrap_or(ScramHash::Sha256))
+    }
+
+    /// All users with what is kept of their passwords, in the order of their names.
+    pub(crate) fn list(&self) -> Vec<(String, Vec<Credential>)> {
+        let mut users: Vec<(String, Vec<Credential>)> = Vec::new();
+        for ((name, _), credential) in &self.0.lock().by_name {
+            match users.last_mut() {
+                Some((last, credentials)) if last == name => credentials.push(credential.clone()),
+                _ => users.push((name.clone(), vec![credential.clone()])),
+            }
+        }
+        users
+    }
+
+    fn has(&self, name: &str, hash: ScramHash) -> bool {
+        self.0.lock().by_name.contains_key(&(name.into(), hash))
+    }
+
+    /// To be noted with the first user, so that it is the same from then on.
+    fn unnoted_secret(&self) -> Option<Entry> {
+        let kept = self.0.lock();
+        (!kept.is_secret_noted).then_some(Entry::Secret(kept.secret))
+    }
+}
+
+impl Table for Credentials {
+    type Entry = Entry;
+    const TOPIC: &str = "__users";
+
+    fn encode(entry: &Entry) -> Change {
+        match entry {
+            Entry::Holds(name, Credential { hash, iterations, salt, stored_key, server_key }) => {
+                let value = [&VALUE.to_le_bytes()[..], &iterations.to_le_bytes(), stored_key, server_key, salt];
+                Change { key: encode_key(name, *hash), value: Some(value.concat()) }
+            }
+            Entry::Gone(name, hash) => Change { key: encode_key(name, *hash), value: None },
+            Entry::Secret(secret) => Change { key: KEY_SECRET.to_le_bytes().into(), value: Some(secret.to_vec()) },
+        }
+    }
+
+    fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Entry, Strange> {
+        let (version, rest) = key.split_first_chunk().ok_or(MALFORMED)?;
+        match (u16::from_le_bytes(*version), value) {
+            (KEY_SECRET, Some(secret)) => Ok(Entry::Secret(secret.try_into().map_err(|_| MALFORMED)?)),
+            (KEY_CREDENTIAL, value) => {
+                let (number, name) = rest.split_first().ok_or(MALFORMED)?;
+                let hash = ScramHash::from_number(*number).ok_or(MALFORMED)?;
+                let name = String::from_utf8(name.into()).map_err(|_| MALFORMED)?;
+                let Some(value) = value else { return Ok(Entry::Gone(name, hash)) };
+                Ok(Entry::Holds(name, decode_credential(hash, value)?))
+            }
+            (KEY_SECRET, None) => Err(MALFORMED),
+            (found, _) => Err(Strange::Version { found, supported: KEY_SECRET }),
+        }
+    }
+
+    fn apply(&self, entries: Vec<Entry>) {
+        let mut kept = self.0.lock();
+        for entry in entries {
+            match entry {
+                Entry::Holds(name, credential) => drop(kept.by_name.insert((name, credential.hash), credential)),
+                Entry::Gone(name, hash) => drop(kept.by_name.remove(&(name, hash))),
+                Entry::Secret(secret) => (kept.secret, kept.is_secret_noted) = (secret, true),
+            }
+        }
+    }
+
+    fn entries(&self) -> Vec<Entry> {
+        let kept = self.0.lock();
+        let credentials = kept.by_name.iter().map(|((name, _), credential)| (name.clone(), credential.clone()));
+        let credentials = credentials.map(|(name, credential)| Entry::Holds(name, credential));
+        credentials.chain([Entry::Secret(kept.secret)]).collect()
+    }
+
+    fn len(&self) -> usize {
+        self.0.lock().by_name.len() + 1
+    }
+}
+
+fn encode_key(name: &str, hash: ScramHash) -> Vec<u8> {
+    [&KEY_CREDENTIAL.to_le_bytes()[..], &[hash.number()], name.as_bytes()].concat()
+}
+
+fn decode_credential(hash: ScramHash, value: &[u8]) -> Result<Credential, Strange> {
+    let (iterations, rest) = after_version(value, VALUE, MALFORMED)?.split_first_chunk().ok_or(MALFORMED)?;
+    let (stored_key, rest) = rest.split_at_checked(hash.len()).ok_or(MALFORMED)?;
+    let (server_key, salt) = rest.split_at_checked(hash.len()).ok_or(MALFORMED)?;
+    let iterations = u32::from_le_bytes(*iterations);
+    Ok(Credential { hash, iterations, salt: salt.into(), stored_key: stored_key.into(), server_key: server_key.into() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::auth::principal::Principal;
+    use crate::platform::fs::Simulated;
+
+    fn open(fs: &Simulated) -> Broker {
+        Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0).open().unwrap()
+    }
+
+    /// F-26.
+    #[test]
+    fn a_password_is_noted_as_the_format_says() {
+        let credential = Credential::new(ScramHash::Sha256, b"pencil", b"salt".to_vec(), 4096);
+        let Change { key, value } = Credentials::encode(&Entry::Holds("user".into(), credential.clone()));
+        assert_eq!(key, b"\x01\0\x01user");
+        let value = value.unwrap();
+        assert_eq!((&value[..6], value.len(), &value[70..]), (&b"\x01\0\0\x10\0\0"[..], 74, &b"salt"[..]));
+        assert!(matches!(Credentials::decode(&key, Some(&value)), Ok(Entry::Holds(_, same)) if same == credential));
+        assert!(matches!(Credentials::decode(b"\x09\0", None), Err(Strange::Version { found: 9, .. })));
+        for strange in [&b""[..], b"\x01\0", b"\x01\0\x03user", b"\x01\0\x01\xff"] {
+            assert!(matches!(Credentials::decode(strange, Some(&value)), Err(Strange::Malformed(_))), "{strange:?}");
+        }
+        assert!(matches!(Credentials::decode(&key, Some(&value[..69])), Err(Strange::Malformed(_))));
+    }
+
+    #[test]
+    fn a_user_that_was_added_is_there_after_a_power_cut_and_the_password_is_nowhere() {
+        let machine = Simulated::new(1).without_write_back();
+        let broker = open(&machine);
+        broker.users().add("alice", "open sesame").unwrap();
+        broker.users().add("bob", "hunter2").unwrap();
+        broker.users().add("alice", "better").unwrap();
+        assert!(broker.users().remove("bob").unwrap());
+        for path in machine.files() {
+            let bytes = machine.read_file(&path).unwrap();
+            for password in ["open sesame", "hunter2", "better"] {
+                assert!(!bytes.windows(password.len()).any(|part| part == password.as_bytes()), "in {path:?}");
+            }
+        }
+
+        let broker = open(&machine.crash(0));
+        let mechanisms = vec![SaslMechanism::ScramSha256, SaslMechanism::ScramSha512];
+        assert_eq!(broker.users().list().unwrap(), [User { name: "alice".into(), mechanisms }]);
+        let ledger = ledger(&broker).unwrap();
+        for hash in ScramHash::ALL {
+            assert!(ledger.table().credential("alice", hash).is_of(b"better"));
+            assert!(!ledger.table().credential("alice", hash).is_of(b"open sesame"));
+            assert!(!ledger.table().credential("bob", hash).is_of(b"hunter2"));
+        }
+    }
+
+    /// Somebody who asks twice, or again after a restart, must not learn who is there.
+    #[test]
+    fn nobody_has_a_salt_of_their_own_that_stays() {
+        let machine = Simulated::new(2);
+        let broker = open(&machine);
+        let ask = |broker: &Broker, name| ledger(broker).unwrap().table().any_credential(name);
+        let early = ask(&broker, "nobody");
+        broker.users().add("alice", "better").unwrap();
+        let asked = |broker: &Broker| ["alice", "nobody", "none"].map(|name| ask(broker, name));
+        let before = asked(&broker);
+        assert_eq!(before[1], early);
+        broker.close(std::time::Duration::from_secs(5)).unwrap();
+        let after = asked(&open(&machine));
+        assert_eq!(before, after);
+        let [alice, nobody, none] = after;
+        assert_eq!((alice.iterations, alice.salt.len()), (nobody.iterations, nobody.salt.len()));
+        assert_ne!(nobody.salt, none.salt);
+    }
+
+    #[test]
+    fn nothing_is_made_for_the_asking() {
+        let broker = Broker::in_memory().unwrap();
+        assert_eq!(broker.users().list().unwrap(), []);
+        assert!(!broker.users().remove("alice").unwrap());
+        assert!(broker.topics().is_empty());
+    }
+
+    #[test]
+    fn only_who_may_alter_the_cluster_alters_users() {
+        let broker = Broker::builder().in_memory().deny_by_default().open().unwrap();
+        let plugin = broker.as_principal(Principal::user("plugin")).unwrap();
+        let refused = [
+            plugin.users().add("alice", "x"),
+            plugin.users().remove("alice").map(drop),
+            plugin.users().list().map(drop),
+        ];
+        assert!(refused.into_iter().all(|refused| matches!(refused, Err(Error::Denied { .. }))));
+        broker.users().add("alice", "x").unwrap();
+    }
+}

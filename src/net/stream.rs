@@ -1,0 +1,181 @@
+//! A connection's bytes, as they are or through TLS.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+#[cfg(feature = "tls")]
+use tokio_rustls::{TlsAcceptor, server::TlsStream};
+
+use crate::broker::auth::principal::Principal;
+#[cfg(feature = "tls")]
+use crate::net::security::tls::{ClientAuth, Tls};
+#[cfg(feature = "tls")]
+use crate::net::security::x509_name::subject;
+
+/// What a port's connections go through before anything is said.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Encryption {
+    #[cfg(feature = "tls")]
+    pub(crate) tls: Option<Tls>,
+    #[cfg(feature = "tls")]
+    pub(crate) client_auth: ClientAuth,
+}
+
+impl Encryption {
+    /// Whether nobody on the way can read or change what is said.
+    pub(crate) fn is_on(&self) -> bool {
+        #[cfg(feature = "tls")]
+        return self.tls.is_some();
+        #[cfg(not(feature = "tls"))]
+        false
+    }
+
+    /// Whether nobody comes in who has no certificate.
+    pub(crate) fn knows_clients(&self) -> bool {
+        #[cfg(feature = "tls")]
+        return self.client_auth == ClientAuth::Required;
+        #[cfg(not(feature = "tls"))]
+        false
+    }
+
+    /// Takes a client's connection, and says who it is by its certificate.
+    ///
+    /// # Errors
+    /// Of the socket, and whatever is no TLS, or none that is taken here: the client was told.
+    pub(crate) async fn accept<'a>(&self, socket: &'a mut TcpStream) -> io::Result<(Stream<'a>, Principal)> {
+        #[cfg(feature = "tls")]
+        if let Some(tls) = &self.tls {
+            let acceptor = TlsAcceptor::from(tls.server_config(self.client_auth));
+            let stream = acceptor.accept(socket).await?;
+            let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+            let principal = match certificate {
+                Some(certificate) => {
+                    let name = subject(certificate);
+                    Principal::user(&name.ok_or_else(|| io::Error::other("the certificate's subject is none"))?)
+                }
+                None => Principal::anonymous(),
+            };
+            return Ok((Stream::Tls(Box::new(stream)), principal));
+        }
+        Ok((Stream::Plain(socket), Principal::anonymous()))
+    }
+}
+
+/// One connection.
+pub(crate) enum Stream<'a> {
+    Plain(&'a mut TcpStream),
+    /// Boxed: it is large, and elsewhere most connections are plain.
+    #[cfg(feature = "tls")]
+    Tls(Box<TlsStream<&'a mut TcpStream>>),
+}
+
+impl Stream<'_> {
+    /// What lies below.
+    pub(crate) fn socket(&self) -> &TcpStream {
+        match self {
+            Self::Plain(socket) => socket,
+            #[cfg(feature = "tls")]
+            Self::Tls(stream) => stream.get_ref().0,
+        }
+    }
+
+    /// Says that nothing more comes, as far as that can be said without waiting: the other side would have to take the
+    /// end for an attack.
+    pub(crate) async fn say_goodbye(&mut self) {
+        #[cfg(feature = "tls")]
+        if let Self::Tls(stream) = self {
+            std::future::poll_fn(|cx| {
+                let _ = Pin::new(&mut **stream).poll_shutdown(cx);
+                Poll::Ready(())
+            })
+            .await;
+        }
+    }
+
+    fn inner(self: Pin<&mut Self>) -> Pin<&mut dyn Both> {
+        match self.get_mut() {
+            Self::Plain(socket) => Pin::new(&mut **socket),
+            #[cfg(feature = "tls")]
+            Self::Tls(stream) => Pin::new(&mut **stream),
+        }
+    }
+}
+
+/// What can be said and heard over.
+trait Both: AsyncRead + AsyncWrite + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin> Both for T {}
+
+impl AsyncRead for Stream<'_> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.inner().poll_read(cx, buf)
+    }
+}
+
+impl AsyncWrite for Stream<'_> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.inner().poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.inner().poll_write_vectored(cx, bufs)
+    }
+
+    /// Both kinds take several pieces at a time.
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.inner().poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.inner().poll_shutdown(cx)
+    }
+}
+
+#[cfg(all(test, feature = "tls"))]
+mod tests {
+    use rcgen::{CertificateParams, DnType};
+    use tokio::net::TcpListener;
+    use tokio_rustls::TlsConnector;
+
+    use super::*;
+    use crate::net::security::test_ca::Authority;
+
+    #[test]
+    fn a_client_is_whom_its_certificate_names() {
+        let authority = Authority::new("ours");
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, "billing");
+        let signed = authority.sign_params(params);
+        let client = Tls::pem_bytes(signed.certificate, signed.key, &authority.certificate).unwrap();
+        let port = Encryption { tls: Some(authority.tls("127.0.0.1")), client_auth: ClientAuth::Requested };
+        let clients = [(client.client_config(), "User:CN=billing"), (authority.stranger(), "User:ANONYMOUS")];
+
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        for (config, name) in clients {
+            let principal = runtime.block_on(async {
+                let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+                let address = listener.local_addr().unwrap();
+                let coming = tokio::spawn(async move {
+                    let socket = TcpStream::connect(address).await.unwrap();
+                    TlsConnector::from(config).connect("127.0.0.1".try_into().unwrap(), socket).await
+                });
+                let (mut socket, _) = listener.accept().await.unwrap();
+                let principal = port.accept(&mut socket).await.map(|(_, principal)| principal);
+                coming.await.unwrap().unwrap();
+                principal.unwrap()
+            });
+            assert_eq!(principal.as_str(), name);
+        }
+    }
+}

@@ -1,0 +1,728 @@
+//! The operating system's files. Beside the network's sockets, this is the only file that names `std::fs`.
+//!
+//! Linux is the platform it is tuned for. Elsewhere every operation keeps its promise by plainer means: space is
+//! allocated by writing zeros, a range is zeroed by writing, and maps are for reading only
+//! ([`has_unified_cache`](Fs::has_unified_cache) is false). Errors are the system's own, with their number.
+
+use std::fs::OpenOptions;
+use std::hash::BuildHasher;
+use std::io;
+use std::ops::Range;
+use std::path::{Component, Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use crate::platform::fs::fork::{HeldLock, Process, check_not_inherited};
+use crate::platform::fs::{File, Fs, Region};
+
+/// Who may enter a directory that is made here: its owner. What lies in it is closed to the others by that.
+#[cfg(unix)]
+const OWNERS: u32 = 0o700;
+
+/// The operating system's file system.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Disk;
+
+impl Fs for Disk {
+    fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        check_not_inherited(path)?;
+        let file = open(OpenOptions::new().read(true).write(true).create_new(true), path)?;
+        Ok(Arc::new(DiskFile::new(file, Access::ReadWrite)))
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        check_not_inherited(path)?;
+        Ok(Arc::new(DiskFile::new(open(OpenOptions::new().read(true).write(true), path)?, Access::ReadWrite)))
+    }
+
+    fn open_read(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        Ok(Arc::new(DiskFile::new(open(OpenOptions::new().read(true), path)?, Access::ReadOnly)))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        check_not_inherited(to)?;
+        std::fs::rename(from, to)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        check_not_inherited(path)?;
+        std::fs::remove_file(path)
+    }
+
+    fn create_dir(&self, path: &Path) -> io::Result<()> {
+        // A forked child that opens a broker of its own is to get as far as the lock.
+        check_not_inherited(path).or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) })?;
+        let mut builder = std::fs::DirBuilder::new();
+        #[cfg(unix)]
+        std::os::unix::fs::DirBuilderExt::mode(&mut builder, OWNERS);
+        builder.recursive(true).create(path)
+    }
+
+    fn remove_dir(&self, path: &Path) -> io::Result<()> {
+        check_not_inherited(path)?;
+        std::fs::remove_dir_all(path)
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Vec<String>> {
+        // A name that is not Unicode is none of ours, but it is there: it is listed as well as it can be, so that
+        // a directory with somebody else's files in it is not taken for an empty one.
+        std::fs::read_dir(path)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+    }
+
+    fn sync_dir(&self, path: &Path) -> io::Result<()> {
+        // Windows has no way to open a directory for a sync; NTFS journals names by itself.
+        if cfg!(windows) { Ok(()) } else { std::fs::File::open(path)?.sync_all() }
+    }
+
+    fn lock(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        // Not truncated: until the lock is ours, what the file says is the holder's.
+        let open = || open(OpenOptions::new().read(true).write(true).create(true).truncate(false), path);
+        let locked = open()?;
+        // The lock has an open file to itself, which a forked child closes. On Windows only that file may write.
+        let file = if cfg!(unix) { open()? } else { locked.try_clone()? };
+        let lock = HeldLock::acquire(locked, path)?;
+        Ok(Arc::new(DiskFile { _lock: Some(lock), ..DiskFile::new(file, Access::ReadWrite) }))
+    }
+
+    fn free_space(&self, path: &Path) -> io::Result<u64> {
+        free_space(path)
+    }
+
+    #[cfg(unix)]
+    fn allocated(&self, path: &Path) -> io::Result<u64> {
+        // Blocks of 512 bytes, whatever the file system's own are.
+        Ok(std::os::unix::fs::MetadataExt::blocks(&std::fs::metadata(path)?) * 512)
+    }
+
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        let mut resolved = PathBuf::new();
+        for component in std::path::absolute(path)?.components() {
+            match component {
+                Component::ParentDir => _ = resolved.pop(),
+                Component::Normal(name) => {
+                    resolved.push(name);
+                    // If it does not exist or cannot be read, whoever uses the path gets that error.
+                    resolved = std::fs::canonicalize(&resolved).unwrap_or(resolved);
+                }
+                root => resolved.push(root),
+            }
+        }
+        Ok(resolved)
+    }
+
+    #[cfg(unix)]
+    fn descriptor_limit(&self) -> Option<u64> {
+        rustix::process::getrlimit(rustix::process::Resource::Nofile).current
+    }
+
+    fn boot_id(&self) -> io::Result<u128> {
+        Ok(boot_id())
+    }
+
+    fn random(&self) -> u64 {
+        unguessable()
+    }
+
+    fn has_unified_cache(&self) -> bool {
+        cfg!(target_os = "linux")
+    }
+
+    fn allows_threads(&self) -> bool {
+        true
+    }
+}
+
+#[derive(Debug)]
+struct DiskFile {
+    file: std::fs::File,
+    access: Access,
+    /// The process that opened the file. No other may change it.
+    owner: Process,
+    _lock: Option<HeldLock>,
+}
+
+/// What the file was opened for: a map cannot ask for more.
+#[derive(Clone, Copy, Debug)]
+enum Access {
+    ReadWrite,
+    ReadOnly,
+}
+
+/// Opens a file. std sets close-on-exec, and retries when a signal interrupts the call.
+fn open(options: &OpenOptions, path: &Path) -> io::Result<std::fs::File> {
+    let file = options.open(path)?;
+    // If the host has closed a standard stream, the file gets that number, and the next log line overwrites its header.
+    #[cfg(unix)]
+    let file = renumber_from(file, 3)?;
+    Ok(file)
+}
+
+/// Moves a file to a descriptor of at least `lowest`.
+#[cfg(unix)]
+fn renumber_from(file: std::fs::File, lowest: i32) -> io::Result<std::fs::File> {
+    if std::os::fd::AsRawFd::as_raw_fd(&file) >= lowest {
+        return Ok(file);
+    }
+    Ok(rustix::io::fcntl_dupfd_cloexec(&file, lowest)?.into())
+}
+
+impl File for DiskFile {
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.file.metadata()?.len())
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.owner.check_current()?;
+        self.file.set_len(len)
+    }
+
+    fn read_at(&self, buf: &mut [u8], at: u64) -> io::Result<usize> {
+        let mut done = 0;
+        while done < buf.len() {
+            match read_some(&self.file, &mut buf[done..], at.saturating_add(done as u64)) {
+                Ok(0) => break,
+                Ok(read) => done += read,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(done)
+    }
+
+    fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
+        self.owner.check_current()?;
+        let mut done = 0;
+        while done < bytes.len() {
+            match write_some(&self.file, &bytes[done..], at.saturating_add(done as u64)) {
+                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Ok(written) => done += written,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    fn allocate(&self, range: Range<u64>) -> io::Result<()> {
+        self.owner.check_current()?;
+        if range.is_empty() {
+            return Ok(());
+        }
+        // Blocks first, the length after them: a full disk then leaves the file as it was.
+        let has_blocks = has_allocated(&self.file, &range)?;
+        let len = self.len()?;
+        if len < range.end {
+            self.set_len(range.end)?;
+        }
+        if has_blocks {
+            return Ok(());
+        }
+        self.allocate_by_writing(range.clone()).or_else(|full| {
+            if len < range.end {
+                self.set_len(len)?;
+            }
+            Err(full)
+        })
+    }
+
+    fn zero(&self, range: Range<u64>) -> io::Result<()> {
+        self.owner.check_current()?;
+        let len = self.len()?;
+        let range = range.start.min(len)..range.end.min(len);
+        let block = BLOCK_BYTES as u64;
+        let whole = range.start.next_multiple_of(block)..range.end / block * block;
+        if whole.is_empty() || !punch_hole(&self.file, &whole)? {
+            return self.zero_by_writing(range);
+        }
+        self.zero_by_writing(range.start..whole.start)?;
+        self.zero_by_writing(whole.end..range.end)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        // The kernel reports a write error once per open file, so a child must not take it from its parent.
+        self.owner.check_current()?;
+        // fdatasync on Linux, F_FULLFSYNC on Apple's systems, FlushFileBuffers on Windows.
+        self.file.sync_data()
+    }
+
+    #[cfg(target_os = "linux")]
+    fn next_data(&self, at: u64) -> io::Result<Option<u64>> {
+        // The file's own position moves, which nobody uses.
+        match rustix::fs::seek(&self.file, rustix::fs::SeekFrom::Data(at)) {
+            Ok(place) => Ok(Some(place)),
+            Err(rustix::io::Errno::NXIO) => Ok(None),
+            Err(_) => Ok(Some(at)),
+        }
+    }
+
+    fn write_again(&self, range: Range<u64>) -> io::Result<()> {
+        const PIECE: u64 = 1 << 20;
+        let mut piece = vec![0; PIECE.min(range.end.saturating_sub(range.start)) as usize];
+        let mut at = range.start;
+        while at < range.end {
+            let wanted = (range.end - at).min(PIECE) as usize;
+            let read = self.read_at(&mut piece[..wanted], at)?;
+            if read == 0 {
+                break;
+            }
+            self.write_at(&piece[..read], at)?;
+            at += read as u64;
+        }
+        Ok(())
+    }
+
+    fn forget_cache(&self) -> io::Result<()> {
+        #[cfg(target_os = "linux")]
+        rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed)?;
+        Ok(())
+    }
+
+    fn map(&self, len: usize) -> io::Result<Region> {
+        // A load from a page behind the end is a signal, not an error; this is the last place to say no.
+        if self.len()? < len as u64 {
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "a map must lie within its file"));
+        }
+        if matches!(self.access, Access::ReadOnly) && self.lacks_room_to_read_holes() {
+            return self.copy_to_memory(len);
+        }
+        let mut options = memmap2::MmapOptions::new();
+        options.len(len);
+        let map = match self.access {
+            Access::ReadWrite => options.map_raw(&self.file)?,
+            Access::ReadOnly => options.map_raw_read_only(&self.file)?,
+        };
+        Ok(Region::Mapped(Arc::new(map)))
+    }
+
+    fn mapped_write_unit(&self) -> Option<u64> {
+        file_system(&self.file).mapped_write_unit()
+    }
+}
+
+impl DiskFile {
+    fn new(file: std::fs::File, access: Access) -> Self {
+        Self { file, access, owner: Process::current(), _lock: None }
+    }
+
+    /// Gives blocks to a range within the file where the system has no call for it.
+    ///
+    /// A block that reads as anything but zeros was written once and has its place. One that reads as zeros may
+    /// be a hole, and zeros are written over it: the same bytes, so nothing is lost as long as nobody writes into
+    /// the range meanwhile, which the trait demands. Asking the file system for its holes instead would trust
+    /// the very systems that could not allocate. Block by block, since a file filled by large writes is kept in
+    /// large pages, and every small store then dirties all of one.
+    fn allocate_by_writing(&self, range: Range<u64>) -> io::Result<()> {
+        self.for_each_block(range, |at, block| {
+            let read = self.read_at(block, at)?;
+            if super::is_zeros(&block[..read]) { self.write_at(&block[..read], at) } else { Ok(()) }
+        })
+    }
+
+    /// Overwrites the blocks of a range that hold anything but zeros. Holes read as zeros, so they stay holes.
+    fn zero_by_writing(&self, range: Range<u64>) -> io::Result<()> {
+        self.for_each_data_block(range, |at, block| self.write_at(&[0; BLOCK_BYTES][..block.len()], at))
+    }
+
+    /// Returns whether this is a file on a tmpfs with more holes than the tmpfs has free space. A tmpfs allocates a
+    /// page when a hole is merely read through a map, and raises SIGBUS if it has none.
+    #[cfg(target_os = "linux")]
+    fn lacks_room_to_read_holes(&self) -> bool {
+        use std::os::unix::fs::MetadataExt;
+        if file_system(&self.file) != FileSystem::Tmpfs {
+            return false;
+        }
+        let (Ok(file), Ok(space)) = (self.file.metadata(), rustix::fs::fstatvfs(&self.file)) else { return false };
+        let holes = file.len().saturating_sub(file.blocks() * 512);
+        // A tmpfs without a size limit reports no blocks at all.
+        space.f_blocks > 0 && holes > space.f_bavail.saturating_mul(space.f_frsize)
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn lacks_room_to_read_holes(&self) -> bool {
+        false
+    }
+
+    /// Returns a copy of the first `len` bytes in place of a map. Holes take no memory.
+    fn copy_to_memory(&self, len: usize) -> io::Result<Region> {
+        let words: Box<[AtomicU64]> =
+            bytemuck::allocation::try_zeroed_slice_box(len.div_ceil(8)).map_err(|()| io::ErrorKind::OutOfMemory)?;
+        self.for_each_data_block(0..len as u64, |at, block| {
+            for (word, bytes) in words[at as usize / 8..].iter().zip(block.chunks(8)) {
+                let mut value = [0; 8];
+                value[..bytes.len()].copy_from_slice(bytes);
+                // Relaxed: the words are not shared yet.
+                word.store(u64::from_ne_bytes(value), Ordering::Relaxed);
+            }
+            Ok(())
+        })?;
+        Ok(Region::Memory(Arc::new(words), len))
+    }
+
+    /// Calls `f` with the position and content of every block of the range that holds anything but zeros.
+    fn for_each_data_block(
+        &self,
+        range: Range<u64>,
+        mut f: impl FnMut(u64, &[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        const STEP: u64 = 256 << 10;
+        let mut at = range.start;
+        while let Some(data) = self.next_data(at)?.filter(|data| *data < range.end) {
+            at = data.saturating_add(STEP).min(range.end);
+            self.for_each_block(data..at, |at, block| {
+                let read = self.read_at(block, at)?;
+                if super::is_zeros(&block[..read]) { Ok(()) } else { f(at, &block[..read]) }
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Calls `f` with the position of every block of the range and a buffer of the length that the range has there.
+    fn for_each_block(&self, range: Range<u64>, mut f: impl FnMut(u64, &mut [u8]) -> io::Result<()>) -> io::Result<()> {
+        let mut buf = [0; BLOCK_BYTES];
+        let mut at = range.start;
+        while at < range.end {
+            let end = (at - at % BLOCK_BYTES as u64).saturating_add(BLOCK_BYTES as u64).min(range.end);
+            f(at, &mut buf[..(end - at) as usize])?;
+            at = end;
+        }
+        Ok(())
+    }
+}
+
+/// Bytes handled at a time where a range is written by hand: a page of memory on most machines.
+const BLOCK_BYTES: usize = 4096;
+
+/// Allocates blocks without moving the end of the file; false if this system or file system cannot.
+#[cfg(target_os = "linux")]
+fn has_allocated(file: &std::fs::File, range: &Range<u64>) -> io::Result<bool> {
+    fallocate(file, rustix::fs::FallocateFlags::KEEP_SIZE, range)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn has_allocated(_: &std::fs::File, _: &Range<u64>) -> io::Result<bool> {
+    Ok(false)
+}
+
+/// Frees the blocks of a range, which then reads as zeros. Returns false if the file system cannot, or has no room for
+/// the metadata. `FALLOC_FL_ZERO_RANGE` is no alternative: it allocates every hole in the range.
+#[cfg(target_os = "linux")]
+fn punch_hole(file: &std::fs::File, range: &Range<u64>) -> io::Result<bool> {
+    use rustix::fs::FallocateFlags;
+    match fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, range) {
+        Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => Ok(false),
+        punched => punched,
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn punch_hole(_: &std::fs::File, _: &Range<u64>) -> io::Result<bool> {
+    Ok(false)
+}
+
+/// What a file system does with a store into allocated space.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only Linux is asked"))]
+enum FileSystem {
+    /// ext2, ext3 and ext4 overwrite in place.
+    Ext,
+    /// Allocated pages are the storage.
+    Tmpfs,
+    /// A store may need a new block. btrfs, ZFS, bcachefs and F2FS never overwrite in place. XFS does not once a block
+    /// is shared, which a plain `cp` of the directory can cause at any time. overlayfs, FUSE and network file systems
+    /// hide what lies below them.
+    Other,
+}
+
+impl FileSystem {
+    fn mapped_write_unit(self) -> Option<u64> {
+        // Since Linux 6.16 ext4 caches files in large folios, and the first store into a folio needs blocks for all of
+        // it. A folio is at most a huge page, and at most 2,048 blocks.
+        const LARGEST_FOLIO: u64 = if cfg!(target_arch = "x86_64") { 2 << 20 } else { 8 << 20 };
+        match self {
+            Self::Ext => Some(LARGEST_FOLIO),
+            Self::Tmpfs => Some(1),
+            Self::Other => None,
+        }
+    }
+}
+
+#[cfg(target_os = "linux")]
+fn file_system(file: &std::fs::File) -> FileSystem {
+    // The magic numbers of statfs(2).
+    match rustix::io::retry_on_intr(|| rustix::fs::fstatfs(file)).map(|stat| stat.f_type) {
+        Ok(0xEF53) => FileSystem::Ext,
+        Ok(0x0102_1994) => FileSystem::Tmpfs,
+        _ => FileSystem::Other,
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn file_system(_: &std::fs::File) -> FileSystem {
+    FileSystem::Other
+}
+
+#[cfg(target_os = "linux")]
+fn fallocate(file: &std::fs::File, mode: rustix::fs::FallocateFlags, range: &Range<u64>) -> io::Result<bool> {
+    use rustix::io::Errno;
+    match rustix::io::retry_on_intr(|| rustix::fs::fallocate(file, mode, range.start, range.end - range.start)) {
+        Ok(()) => Ok(true),
+        // ENOSYS: a kernel, or a sandbox that plays one, without the call.
+        Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+#[cfg(unix)]
+fn read_some(file: &std::fs::File, buf: &mut [u8], at: u64) -> io::Result<usize> {
+    std::os::unix::fs::FileExt::read_at(file, buf, at)
+}
+
+#[cfg(unix)]
+fn write_some(file: &std::fs::File, bytes: &[u8], at: u64) -> io::Result<usize> {
+    std::os::unix::fs::FileExt::write_at(file, bytes, at)
+}
+
+#[cfg(windows)]
+fn read_some(file: &std::fs::File, buf: &mut [u8], at: u64) -> io::Result<usize> {
+    std::os::windows::fs::FileExt::seek_read(file, buf, at)
+}
+
+#[cfg(windows)]
+fn write_some(file: &std::fs::File, bytes: &[u8], at: u64) -> io::Result<usize> {
+    std::os::windows::fs::FileExt::seek_write(file, bytes, at)
+}
+
+#[cfg(unix)]
+fn free_space(path: &Path) -> io::Result<u64> {
+    let stat = rustix::io::retry_on_intr(|| rustix::fs::statvfs(path))?;
+    Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+}
+
+/// Windows is not asked: a full disk is met where space is allocated.
+#[cfg(not(unix))]
+fn free_space(_: &Path) -> io::Result<u64> {
+    Ok(u64::MAX)
+}
+
+/// The kernel's own number for this boot.
+///
+/// Where there is none (other systems, a sandbox without /proc) it is a number of this process. The store then
+/// takes every earlier process's files for those of an earlier boot and trusts only what was synced: slower to
+/// open, never wrong.
+fn boot_id() -> u128 {
+    static OF_THIS_PROCESS: OnceLock<u128> = OnceLock::new();
+    // Kept once it is read: reading it needs a file descriptor, and the process may have none left later.
+    static OF_THE_KERNEL: OnceLock<u128> = OnceLock::new();
+    let kernel = OF_THE_KERNEL.get().copied().or_else(|| kernel_boot_id().map(|id| *OF_THE_KERNEL.get_or_init(|| id)));
+    kernel.unwrap_or_else(|| {
+        *OF_THIS_PROCESS.get_or_init(|| u128::from(unguessable()) << 64 | u128::from(unguessable()) | 1)
+    })
+}
+
+#[cfg(target_os = "linux")]
+fn kernel_boot_id() -> Option<u128> {
+    parse_boot_id(&std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn kernel_boot_id() -> Option<u128> {
+    None
+}
+
+/// Reads the 32 hexadecimal digits of a UUID.
+#[cfg(any(target_os = "linux", test))]
+fn parse_boot_id(text: &str) -> Option<u128> {
+    let digits = text.trim().replace('-', "");
+    if !(digits.len() == 32 && digits.bytes().all(|digit| digit.is_ascii_hexdigit())) {
+        return None;
+    }
+    u128::from_str_radix(&digits, 16).ok().filter(|id| *id != 0)
+}
+
+/// A number from the keys that std draws from the system for its hash maps: new keys for every call, through
+/// SipHash, which does not give them away.
+pub(super) fn unguessable() -> u64 {
+    std::hash::RandomState::new().hash_one(std::process::id())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::platform::fs::tests;
+
+    fn scratch() -> tempfile::TempDir {
+        tempfile::tempdir().expect("the machine has a directory for temporary files")
+    }
+
+    #[cfg(unix)]
+    fn create(path: &Path) -> DiskFile {
+        let file = OpenOptions::new().read(true).write(true).create_new(true).open(path).expect("a new file");
+        DiskFile::new(file, Access::ReadWrite)
+    }
+
+    #[test]
+    fn the_disk_does_what_every_file_system_must() {
+        let dir = scratch();
+        tests::check(&Disk, dir.path());
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn the_kernel_allocates_blocks_as_the_simulator_does() {
+        for dir in [Some(scratch()), tempfile::tempdir_in("/dev/shm").ok()].into_iter().flatten() {
+            tests::check_allocation(&Disk, dir.path());
+        }
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn zeroing_without_hole_punching_leaves_holes_alone() {
+        let dir = scratch();
+        let path = dir.path().join("file");
+        let file = create(&path);
+        file.set_len(8 << 20).expect("set_len");
+        file.write_at(b"kept, not kept", 100).expect("write");
+        file.write_at(b"far behind", 5 << 20).expect("write");
+        file.zero_by_writing(104..8 << 20).expect("zero");
+        file.sync_data().expect("sync");
+        let content = Disk.read(&path).expect("read");
+        assert!(&content[100..104] == b"kept" && crate::platform::fs::is_zeros(&content[104..]));
+        assert!(Disk.allocated(&path).expect("stat") < 1 << 20);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn holes_that_a_tmpfs_has_no_room_for_are_not_read_through_a_map() {
+        let Ok(dir) = tempfile::tempdir_in("/dev/shm") else { return };
+        let path = dir.path().join("file");
+        let file = create(&path);
+        file.write_at(b"somedata+", 8192).expect("write");
+        let map = || Disk.open_read(&path).expect("open").map(8201).expect("map");
+        assert!(matches!(map(), Region::Mapped(_)));
+        file.set_len(1 << 50).expect("more holes than any tmpfs has room for");
+        let Region::Memory(words, 8201) = map() else { panic!("the holes are mapped") };
+        // Relaxed: one thread.
+        let word = |index: usize| words[index].load(Ordering::Relaxed).to_ne_bytes();
+        assert_eq!([word(0), word(1024), word(1025)], [[0; 8], *b"somedata", *b"+\0\0\0\0\0\0\0"]);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn the_kernel_limits_descriptors_as_the_simulator_does() {
+        use rustix::process::{Resource, Rlimit, setrlimit};
+        // The limit applies to the whole process, so the test runs again in a process of its own.
+        const DIR: &str = "HEADWATER_TEST_LIMITED_DIR";
+        if let Some(dir) = std::env::var_os(DIR) {
+            setrlimit(Resource::Nofile, Rlimit { current: Some(32), maximum: Some(32) }).expect("a lower limit");
+            return tests::check_descriptor_limit(&Disk, dir.as_ref());
+        }
+        let dir = scratch();
+        let mut child = std::process::Command::new(std::env::current_exe().expect("this test program"));
+        let output = child.arg("the_kernel_limits_descriptors").env(DIR, dir.path()).output().expect("it starts");
+        let report = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && report.contains("1 passed"), "{report}");
+    }
+
+    #[test]
+    fn a_map_and_a_write_meet_in_one_cache_where_the_disk_says_so() {
+        let dir = scratch();
+        if Disk.has_unified_cache() {
+            tests::check_unified_cache(&Disk, dir.path());
+        }
+    }
+
+    #[test]
+    #[cfg(unix)]
+    fn a_file_leaves_a_descriptor_that_is_too_low_and_stays_close_on_exec() {
+        use std::os::fd::AsRawFd;
+        let dir = scratch();
+        let file = create(&dir.path().join("file")).file;
+        let lowest = file.as_raw_fd() + 1;
+        let moved = renumber_from(file, lowest).expect("a free descriptor");
+        assert!(moved.as_raw_fd() >= lowest);
+        assert_eq!(rustix::io::fcntl_getfd(&moved), Ok(rustix::io::FdFlags::CLOEXEC));
+    }
+
+    #[test]
+    fn a_lock_is_given_back_while_a_child_still_has_the_descriptor() {
+        let dir = scratch();
+        let path = dir.path().join("lock");
+        let file = OpenOptions::new().write(true).create_new(true).open(&path).expect("create");
+        let inherited = file.try_clone().expect("a second descriptor of one open file, as after a fork");
+        let held = HeldLock::acquire(file, &path).expect("free");
+        assert_eq!(Disk.lock(&path).expect_err("it is held").kind(), io::ErrorKind::WouldBlock);
+        drop(held);
+        Disk.lock(&path).expect("it was given back");
+        drop(inherited);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn allocated_space_is_blocks_and_not_only_length() {
+        use std::os::unix::fs::MetadataExt;
+        let dir = scratch();
+        let file = create(&dir.path().join("file"));
+        file.set_len(1 << 20).expect("set_len");
+        assert_eq!(file.file.metadata().expect("metadata").blocks(), 0, "a hole has blocks");
+        file.allocate(0..1 << 20).expect("allocate");
+        let blocks = file.file.metadata().expect("metadata").blocks();
+        assert!(blocks * 512 >= 1 << 20, "1 MiB was allocated and the file has {blocks} sectors");
+        file.allocate(1 << 20..3 << 20).expect("allocate behind the end");
+        let blocks = file.file.metadata().expect("metadata").blocks();
+        assert!(blocks * 512 >= 3 << 20, "3 MiB were allocated and the file has {blocks} sectors");
+    }
+
+    #[test]
+    #[cfg(unix)]
+    fn space_allocated_by_writing_has_blocks_and_keeps_what_is_there() {
+        use std::os::unix::fs::MetadataExt;
+        let dir = scratch();
+        let file = create(&dir.path().join("file"));
+        file.set_len(100_000).expect("set_len");
+        file.write_at(b"kept", 50_001).expect("write");
+        file.allocate_by_writing(1..100_000).expect("allocate");
+        let mut found = vec![0; 100_000];
+        assert_eq!(file.read_at(&mut found, 0).expect("read"), 100_000);
+        assert_eq!(&found[50_001..50_005], b"kept");
+        assert!(found[..50_001].iter().chain(&found[50_005..]).all(|byte| *byte == 0));
+        let blocks = file.file.metadata().expect("metadata").blocks();
+        assert!(blocks * 512 >= 100_000, "100,000 bytes were allocated and the file has {blocks} sectors");
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn more_than_the_disk_has_is_refused_as_storage_full_and_changes_nothing() {
+        // A tmpfs refuses at once. A disk would first be filled to its end, under everybody who uses it.
+        let Ok(dir) = tempfile::tempdir_in("/dev/shm") else { return };
+        let file = create(&dir.path().join("file"));
+        file.write_at(b"here", 0).expect("write");
+        let refusal = file.allocate(0..1 << 60).expect_err("more than there is");
+        assert_eq!(refusal.kind(), io::ErrorKind::StorageFull, "{refusal}");
+        assert!(refusal.raw_os_error().is_some(), "{refusal} has lost its number");
+        assert_eq!(file.len().expect("len"), 4, "the refused allocation moved the end of the file");
+    }
+
+    #[test]
+    fn the_boot_id_is_the_same_twice_and_never_zero() {
+        let first = Disk.boot_id().expect("boot_id");
+        assert_eq!(first, Disk.boot_id().expect("boot_id"));
+        assert_ne!(first, 0);
+    }
+
+    #[test]
+    fn a_boot_id_is_read_from_a_uuid_and_from_nothing_else() {
+        let id = "01234567-89ab-cdef-0123-456789abcdef\n";
+        assert_eq!(parse_boot_id(id), Some(0x0123_4567_89ab_cdef_0123_4567_89ab_cdef));
+        for wrong in ["", "x", "0123", "00000000-0000-0000-0000-000000000000", "+1234567-89ab-cdef-0123-456789abcdef"] {
+            assert_eq!(parse_boot_id(wrong), None, "{wrong:?}");
+        }
+    }
+
+    #[test]
+    fn random_numbers_differ_from_call_to_call() {
+        let mut numbers: Vec<u64> = (0..1_000).map(|_| Disk.random()).collect();
+        numbers.sort_unstable();
+        numbers.dedup();
+        assert_eq!(numbers.len(), 1_000);
+    }
+}

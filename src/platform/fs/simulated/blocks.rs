@@ -1,0 +1,104 @@
+//! Block accounting of the simulated disk: which parts of a file take space, and what a write costs.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+#[cfg(doc)]
+use crate::platform::fs::File;
+#[cfg(doc)]
+use crate::platform::fs::simulated::Simulated;
+
+/// The size of a block.
+pub(super) const BLOCK_BYTES: u64 = 4096;
+
+/// How files use the [capacity](Simulated::set_capacity) of a simulated disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub enum Allocation {
+    /// Files have no holes: each takes its length.
+    #[default]
+    Dense,
+    /// As on ext4. A length takes no space. Blocks of 4 KiB are taken by [`File::allocate`] and by writes into holes,
+    /// and freed by [`File::zero`]. Overwriting needs no space. A write that runs out of space stops part of the way.
+    Sparse,
+    /// As on btrfs and ZFS. Files are sparse, and the first write to a block after a sync needs a free block, even if
+    /// the block was allocated.
+    CopyOnWrite,
+}
+
+/// The blocks of one sparse file, by number.
+#[derive(Clone, Debug)]
+pub(super) struct Blocks {
+    is_copy_on_write: bool,
+    allocated: BTreeSet<u64>,
+    /// The new copies of blocks that were written since the last sync. Empty unless the file is copy-on-write.
+    copies: BTreeSet<u64>,
+}
+
+impl Blocks {
+    /// Returns the blocks of an empty file, or `None` if blocks are not counted.
+    pub(super) fn new(allocation: Allocation) -> Option<Self> {
+        let is_copy_on_write = allocation == Allocation::CopyOnWrite;
+        (allocation != Allocation::Dense).then(|| Self { is_copy_on_write, allocated: [].into(), copies: [].into() })
+    }
+
+    pub(super) fn used_bytes(&self) -> u64 {
+        (self.allocated.len() + self.copies.len()) as u64 * BLOCK_BYTES
+    }
+
+    /// Allocates all blocks of a range, or none if that takes more than `room` bytes. Returns whether it did.
+    pub(super) fn allocate(&mut self, range: Range<u64>, room: u64) -> bool {
+        let wanted = touched(range);
+        let missing = wanted.end - wanted.start - self.allocated.range(wanted.clone()).count() as u64;
+        let fits = missing <= room / BLOCK_BYTES;
+        if fits && missing > 0 {
+            self.allocated.extend(wanted);
+        }
+        fits
+    }
+
+    /// Takes blocks for a write until `room` bytes are used up. Returns the position up to which it may write.
+    pub(super) fn reserve_write(&mut self, range: Range<u64>, room: u64) -> u64 {
+        let writable = if self.is_copy_on_write { &mut self.copies } else { &mut self.allocated };
+        let mut free = room / BLOCK_BYTES;
+        for block in touched(range.clone()) {
+            if !writable.contains(&block) {
+                if free == 0 {
+                    return range.start.max(block * BLOCK_BYTES);
+                }
+                writable.insert(block);
+                free -= 1;
+            }
+        }
+        range.end
+    }
+
+    /// Frees the blocks that lie completely within a range.
+    pub(super) fn free(&mut self, range: Range<u64>) {
+        let whole = range.start.div_ceil(BLOCK_BYTES)..range.end / BLOCK_BYTES;
+        self.allocated.retain(|block| !whole.contains(block));
+        self.copies.retain(|block| !whole.contains(block));
+    }
+
+    /// Returns whether the byte at `position` can change without a new block.
+    pub(super) fn is_writable(&self, position: u64) -> bool {
+        let writable = if self.is_copy_on_write { &self.copies } else { &self.allocated };
+        writable.contains(&(position / BLOCK_BYTES))
+    }
+
+    /// Replaces the old blocks by their copies.
+    pub(super) fn sync(&mut self) {
+        self.allocated.extend(std::mem::take(&mut self.copies));
+    }
+
+    /// Returns the blocks of the file after a power loss: those that it had, and those that hold data again.
+    pub(super) fn after_crash(&self, len: u64, with_data: impl Iterator<Item = u64>) -> Self {
+        let kept = self.allocated.range(..len.div_ceil(BLOCK_BYTES)).copied();
+        Self { allocated: kept.chain(with_data).collect(), copies: [].into(), ..*self }
+    }
+}
+
+/// Returns the numbers of the blocks that a range of bytes touches.
+fn touched(range: Range<u64>) -> Range<u64> {
+    if range.is_empty() { 0..0 } else { range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES) }
+}

@@ -1,0 +1,91 @@
+//! The names of a partition's files, and back.
+
+use std::path::{Path, PathBuf};
+
+use crate::common::types::{Offset, PartitionId, TopicId};
+
+/// The control file (F-5).
+pub(crate) const CONTROL: &str = "control";
+
+/// Digits of a base offset in a file name, so that names sort as offsets do.
+const DIGITS: usize = 20;
+
+/// A partition's directory among those of all topics: by the topic's id, never by a name from outside (F-4).
+pub(crate) fn partition_dir(topics: &Path, topic: TopicId, partition: PartitionId) -> PathBuf {
+    topics.join(format!("{topic}-{partition}"))
+}
+
+/// What a file in a partition's directory is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum FileName {
+    /// A segment of the log, by base offset (F-6).
+    Segment(Offset),
+    /// A segment's index, by the same base offset (F-14).
+    Index(Offset),
+    /// What is known of producers at an offset (F-20).
+    Producers(Offset),
+    /// A file prepared to become a segment (F-15).
+    Spare(u64),
+    /// What compaction is writing, by the base offset of the first segment that it is to replace (F-22).
+    Cleaned(Offset),
+    /// The same, whole and on the disk: it replaces what it covers, also if that was interrupted (F-22).
+    Swap(Offset),
+}
+
+impl FileName {
+    /// Reads a name; `None` for files that are not ours, which are left alone.
+    pub(crate) fn parse(name: &str) -> Option<Self> {
+        let digits = |text: &str| text.bytes().all(|b| b.is_ascii_digit()).then(|| text.parse::<u64>().ok()).flatten();
+        if let Some(number) = name.strip_prefix("spare-").and_then(|rest| rest.strip_suffix(".log")) {
+            return digits(number).map(Self::Spare);
+        }
+        let (base, extension) = name.split_once('.')?;
+        let base = (base.len() == DIGITS).then(|| digits(base)).flatten()?;
+        match extension {
+            "log" => Some(Self::Segment(base)),
+            "index" => Some(Self::Index(base)),
+            "producers" => Some(Self::Producers(base)),
+            "cleaned" => Some(Self::Cleaned(base)),
+            "swap" => Some(Self::Swap(base)),
+            _ => None,
+        }
+    }
+
+    /// The file's path in `dir`.
+    pub(crate) fn path(self, dir: &Path) -> PathBuf {
+        dir.join(match self {
+            Self::Segment(base) => format!("{base:020}.log"),
+            Self::Index(base) => format!("{base:020}.index"),
+            Self::Producers(offset) => format!("{offset:020}.producers"),
+            Self::Spare(number) => format!("spare-{number}.log"),
+            Self::Cleaned(base) => format!("{base:020}.cleaned"),
+            Self::Swap(base) => format!("{base:020}.swap"),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_read_back_as_they_were_written_and_strangers_are_none_of_ours() {
+        for name in [
+            FileName::Segment(0),
+            FileName::Segment(u64::MAX),
+            FileName::Index(42),
+            FileName::Producers(8),
+            FileName::Spare(7),
+            FileName::Cleaned(42),
+            FileName::Swap(42),
+        ] {
+            let path = name.path(Path::new("d"));
+            assert_eq!(FileName::parse(path.file_name().and_then(|n| n.to_str()).expect("a name")), Some(name));
+        }
+        for stranger in
+            ["control", "42.log", "99999999999999999999.log", "+0000000000000000001.log", "spare-.log", "x.log"]
+        {
+            assert_eq!(FileName::parse(stranger), None, "{stranger}");
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! A segment's file read in large pieces, frame by frame: for those who must not trust it.
+//!
+//! It reads with `read_at`, not through the map: a bad sector is then an error, not a signal.
+
+use std::io;
+use std::ops::{ControlFlow, Range};
+
+use crate::common::types::Offset;
+use crate::platform::fs::{File, is_zeros};
+use crate::storage::frame::{self, Frame, HEAD_LEN, Head, Kind, Place};
+use crate::storage::segment::{Header, Span};
+
+/// The unit in which a disk writes, or loses, bytes.
+const SECTOR: u64 = 512;
+/// The unit in which a file system allocates, on most machines.
+const PAGE: u64 = 4096;
+
+/// The part of a segment that is in memory.
+pub(crate) struct Window<'a> {
+    file: &'a dyn File,
+    header: &'a Header,
+    bytes: Vec<u8>,
+    start: u64,
+}
+
+impl<'a> Window<'a> {
+    const PIECE: u64 = 1 << 20;
+
+    pub(crate) fn new(file: &'a dyn File, header: &'a Header) -> Self {
+        Self { file, header, bytes: Vec::new(), start: 0 }
+    }
+
+    /// The frame at `position`, or what is wrong with it.
+    pub(crate) fn frame(&mut self, position: u64) -> io::Result<Result<Frame<'_>, &'static str>> {
+        let place = Place { generation: self.header.generation, position };
+        self.load(position, HEAD_LEN)?;
+        if let Some(head) = self.rest(position).first_chunk().and_then(|head| Head::read(place, *head))
+            && head.kind == Kind::Batch
+        {
+            self.load(position, HEAD_LEN + u64::from(head.len))?;
+        }
+        Ok(frame::decode(place, self.rest(position)))
+    }
+
+    /// What the frame at `position` spans, and its end; `None` for a pad.
+    pub(crate) fn span(&mut self, position: u64) -> io::Result<Result<Option<(Span, u64)>, &'static str>> {
+        Ok(self.frame(position)?.map(|frame| match frame {
+            Frame::Pad => None,
+            Frame::Batch { batch, end } => Some((Span::of(&batch), end)),
+        }))
+    }
+
+    /// The next whole batch behind a broken one, of records behind `offset`: its place and first offset.
+    pub(crate) fn next_whole(&mut self, broken: u64, offset: Offset) -> io::Result<Option<(u64, Offset)>> {
+        let mut from = broken + frame::ALIGN;
+        while let Some((frame, span)) = self.next_batch(from)? {
+            if span.base_offset > offset {
+                return Ok(Some((frame.start, span.base_offset)));
+            }
+            from = frame.end;
+        }
+        Ok(None)
+    }
+
+    /// Returns the offsets from the first to the last valid batch at or behind `position`, if there is one.
+    pub(crate) fn valid_offsets(&mut self, mut position: u64) -> io::Result<Option<Range<Offset>>> {
+        let mut offsets: Option<Range<Offset>> = None;
+        while let Some((frame, span)) = self.next_batch(position)? {
+            offsets = Some(offsets.map_or(span.base_offset, |known| known.start)..span.end_offset);
+            position = frame.end;
+        }
+        Ok(offsets)
+    }
+
+    /// Tells whether the invalid frame at `position` looks like a write that never reached the disk.
+    ///
+    /// Segments begin as zeros, so a lost write leaves a zeroed commit word or a zeroed sector. A frame with neither
+    /// was written and has been corrupted since.
+    pub(crate) fn is_unwritten(&mut self, position: u64) -> io::Result<bool> {
+        self.load(position, HEAD_LEN)?;
+        let Some(head) = self.rest(position).first_chunk().copied() else { return Ok(true) };
+        let len = match Head::read(Place { generation: self.header.generation, position }, head) {
+            Some(head) if head.kind == Kind::Batch => HEAD_LEN + u64::from(head.len),
+            _ => return Ok(is_zeros(&head[..frame::CRC_AT])),
+        };
+        let sectors = position.next_multiple_of(SECTOR)..(position + len).next_multiple_of(SECTOR);
+        self.load(position, sectors.end - position)?;
+        let bytes = self.rest(position);
+        let end = bytes.len().min((sectors.end - position) as usize);
+        let bytes = bytes.get((sectors.start - position) as usize..end).unwrap_or_default();
+        Ok(bytes.chunks(SECTOR as usize).any(is_zeros))
+    }
+
+    /// Finds the first valid batch at or behind `position`, and returns the bytes of its frame and its offsets.
+    fn next_batch(&mut self, mut position: u64) -> io::Result<Option<(Range<u64>, Span)>> {
+        while position + HEAD_LEN <= self.header.bytes {
+            if let Ok(Some((span, end))) = self.span(position)? {
+                return Ok(Some((position..end, span)));
+            }
+            let rest = self.rest(position);
+            if rest.len() < HEAD_LEN as usize {
+                break; // the file is shorter than its header says
+            }
+            // Most of a segment is a hole, which is not searched word by word.
+            let is_blank = position.is_multiple_of(PAGE) && rest.get(..PAGE as usize).is_some_and(is_zeros);
+            position += frame::ALIGN;
+            if is_blank {
+                let Some(data) = first_data(self.file, position..self.header.bytes)? else { break };
+                position = data.next_multiple_of(frame::ALIGN);
+            }
+        }
+        Ok(None)
+    }
+
+    fn rest(&self, position: u64) -> &[u8] {
+        &self.bytes[(position - self.start) as usize..]
+    }
+
+    /// Sees to it that `len` bytes from `position` on are there, as far as the file has them.
+    fn load(&mut self, position: u64, len: u64) -> io::Result<()> {
+        let have = self.start..self.start + self.bytes.len() as u64;
+        let end = (position + len).min(self.header.bytes);
+        if have.contains(&position) && end <= have.end {
+            return Ok(());
+        }
+        let wanted = len.max(Self::PIECE).min(self.header.bytes - position);
+        match wanted as usize {
+            // Not `resize`: in an unoptimised build it writes byte by byte, which dominates the crash tests.
+            wanted if wanted > self.bytes.len() => self.bytes = vec![0; wanted],
+            wanted => self.bytes.truncate(wanted),
+        }
+        let mut filled = 0;
+        while filled < self.bytes.len() {
+            match self.file.read_at(&mut self.bytes[filled..], position + filled as u64)? {
+                0 => break,
+                read => filled += read,
+            }
+        }
+        self.bytes.truncate(filled);
+        self.start = position;
+        Ok(())
+    }
+}
+
+/// Whether a range holds anything but zeros.
+pub(crate) fn has_bytes(file: &dyn File, position: u64, end: u64) -> io::Result<bool> {
+    Ok(first_data(file, position..end)?.is_some())
+}
+
+/// Returns the runs of pages within a range that hold anything but zeros, in order.
+pub(crate) fn data_ranges(file: &dyn File, range: Range<u64>) -> io::Result<Vec<Range<u64>>> {
+    let mut runs: Vec<Range<u64>> = Vec::new();
+    for_each_data_page(file, range, |page| {
+        match runs.last_mut() {
+            Some(last) if last.end == page.start => last.end = page.end,
+            _ => runs.push(page),
+        }
+        ControlFlow::Continue(())
+    })?;
+    Ok(runs)
+}
+
+fn first_data(file: &dyn File, range: Range<u64>) -> io::Result<Option<u64>> {
+    let mut first = None;
+    for_each_data_page(file, range, |page| {
+        first = Some(page.start);
+        ControlFlow::Break(())
+    })?;
+    Ok(first)
+}
+
+/// Visits each page, cut to the range, that holds anything but zeros. Holes are not read where the system knows them.
+fn for_each_data_page(
+    file: &dyn File,
+    Range { start: mut position, end }: Range<u64>,
+    mut visit: impl FnMut(Range<u64>) -> ControlFlow<()>,
+) -> io::Result<()> {
+    let mut buffer = vec![0; end.saturating_sub(position).min(256 << 10) as usize];
+    while let Some(data) = file.next_data(position)?
+        && data < end
+    {
+        position = data;
+        let wanted = (end - position).min(buffer.len() as u64) as usize;
+        let read = file.read_at(&mut buffer[..wanted], position)?;
+        if read == 0 {
+            break;
+        }
+        let mut rest = &buffer[..read];
+        while !rest.is_empty() {
+            let (page, behind) = rest.split_at(rest.len().min((PAGE - position % PAGE) as usize));
+            let range = position..position + page.len() as u64;
+            (position, rest) = (range.end, behind);
+            if !is_zeros(page) && visit(range).is_break() {
+                return Ok(());
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,349 @@
+//! Committed offsets where no consumer is needed: expiry under clocks that jump, what has been passed by all, and the
+//! table against a plain one over rewrites and restarts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::broker::Broker;
+use crate::broker::group::offsets::{Commit, METADATA_BYTES_MAX, Note, Offsets};
+use crate::common::error::Result;
+use crate::common::types::{Timestamp, TopicId};
+use crate::platform::fs::Simulated;
+use crate::platform::fs::simulated::OpKind;
+use crate::platform::time::Clock;
+
+const DAY: Duration = Duration::from_secs(86_400);
+const WEEK: Duration = Duration::from_secs(7 * 86_400);
+/// Some day in 2023.
+const NOW: Timestamp = Timestamp(1_700_000_000_000);
+const TOPIC: TopicId = TopicId(7);
+
+struct World {
+    broker: Broker,
+    offsets: Offsets,
+    clock: Clock,
+}
+
+fn open(fs: &Simulated, clock: &Clock) -> World {
+    let broker = Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0).clock(clock.clone());
+    let broker = broker.open().expect("the broker opens");
+    let offsets = Offsets::open(broker.registry()).expect("the offsets open");
+    World { broker, offsets, clock: clock.clone() }
+}
+
+fn world() -> (Simulated, World) {
+    let fs = Simulated::new(1).without_write_back();
+    let world = open(&fs, &Clock::manual(NOW));
+    (fs, world)
+}
+
+fn commit(partition: u32, offset: u64) -> Commit {
+    Commit { topic: TOPIC, partition, offset }
+}
+
+impl World {
+    fn commit(&self, group: &str, partition: u32, offset: u64) {
+        self.offsets.commit(group, &[commit(partition, offset)]).expect("committed");
+    }
+
+    /// Has everything expire that does, with these groups alive.
+    fn expire(&self, live: &[&str]) -> usize {
+        self.offsets.expire(self.clock.now(), WEEK, |group| live.contains(&group)).expect("noted")
+    }
+
+    fn offset(&self, group: &str, partition: u32) -> Option<u64> {
+        self.offsets.committed(group, TOPIC, partition)
+    }
+
+    /// The process ends and another begins.
+    fn again(self, fs: &Simulated) -> (Simulated, Self) {
+        let fs = fs.kill();
+        let world = open(&fs, &self.clock);
+        (fs, world)
+    }
+}
+
+#[test]
+fn a_group_expires_as_a_whole_a_week_after_its_last_commit() {
+    let (fs, world) = world();
+    world.commit("old", 0, 5);
+    world.commit("mixed", 0, 6);
+    world.clock.advance(5 * DAY);
+    world.commit("mixed", 1, 7);
+    world.clock.advance(2 * DAY);
+    assert_eq!(world.expire(&[]), 0, "a week, and no more");
+    world.clock.advance(Duration::from_millis(1));
+    assert_eq!(world.expire(&[]), 1);
+    assert_eq!((world.offset("old", 0), world.offset("mixed", 0)), (None, Some(6)), "it has committed since");
+    let (fs, world) = world.again(&fs);
+    assert_eq!((world.offset("old", 0), world.offset("mixed", 0)), (None, Some(6)), "after a restart");
+    world.clock.advance(5 * DAY);
+    assert_eq!(world.expire(&[]), 2);
+    let (_, world) = world.again(&fs);
+    assert_eq!((world.offset("mixed", 0), world.offset("mixed", 1)), (None, None));
+}
+
+#[test]
+fn a_group_that_reads_a_quiet_topic_for_weeks_loses_nothing_when_the_program_is_started_anew() {
+    // In the field: nothing was sent for a month, the program is updated, and begins from scratch.
+    let (fs, world) = world();
+    world.commit("quiet", 0, 5);
+    for _ in 0..300 {
+        world.clock.advance(WEEK / 16);
+        assert_eq!(world.expire(&["quiet"]), 0);
+    }
+    let (fs, world) = world.again(&fs);
+    assert_eq!(world.expire(&[]), 0, "the housekeeper comes by before the consumer");
+    world.clock.advance(WEEK);
+    assert_eq!(world.expire(&[]), 0, "a week after it was last seen");
+    world.clock.advance(WEEK / 8);
+    world.clock.advance(Duration::from_millis(1));
+    let end = world.offsets.journal().end();
+    assert_eq!(world.expire(&[]), 1);
+    assert_eq!(world.offsets.journal().end() - end, 3, "a resume point; the commit and the alive entry go");
+    let (_, world) = world.again(&fs);
+    assert_eq!(world.offset("quiet", 0), None);
+}
+
+#[test]
+fn looking_after_a_live_group_takes_a_record_in_half_a_day_and_not_one_each_time() {
+    let (_, world) = world();
+    world.commit("g", 0, 5);
+    let before = world.offsets.journal().end();
+    for _ in 0..1000 {
+        world.clock.advance(Duration::from_secs(60));
+        world.expire(&["g"]);
+    }
+    let records = world.offsets.journal().end() - before;
+    assert!((1..=2).contains(&records), "{records} records in 17 hours");
+}
+
+#[test]
+fn a_clock_that_is_set_back_has_nothing_expire_early_not_even_when_it_is_right_again() {
+    let (fs, world) = world();
+    world.commit("g", 0, 5);
+    // A board without a battery: it is 1970 until the time server answers.
+    world.clock.jump(Timestamp(0));
+    assert_eq!(world.expire(&[]), 0);
+    world.commit("born in 1970", 0, 1);
+    let (_, world) = world.again(&fs);
+    world.commit("later in 1970", 0, 2);
+    world.clock.jump(Timestamp(NOW.0 + 1000));
+    assert_eq!(world.expire(&[]), 0);
+    let at = |group| world.offsets.of_group(group)[0].2.committed_at;
+    assert_eq!([at("born in 1970"), at("later in 1970")], [NOW; 2], "no earlier than the commit before them");
+    // A clock that is set forward is what it is.
+    world.clock.jump(Timestamp(NOW.0 + WEEK.as_millis() as i64 + 1));
+    assert_eq!(world.expire(&[]), 3);
+}
+
+#[test]
+fn a_group_that_is_alive_or_commits_while_others_expire_keeps_its_offsets() {
+    let (_, world) = world();
+    for group in ["a", "b", "c"] {
+        world.commit(group, 0, 5);
+    }
+    world.clock.advance(2 * WEEK);
+    // As if it had committed just after it was found to be silent.
+    let expired = world.offsets.expire(world.clock.now(), WEEK, |group| {
+        if group == "b" {
+            world.commit("b", 0, 6);
+        }
+        group == "c"
+    });
+    assert_eq!(expired.expect("noted"), 1);
+    assert_eq!(["a", "b", "c"].map(|group| world.offset(group, 0)), [None, Some(6), Some(5)]);
+}
+
+#[test]
+fn a_retention_of_for_ever_or_of_nothing_is_taken_at_its_word() {
+    let (_, world) = world();
+    world.commit("g", 0, 5);
+    world.clock.jump(Timestamp(i64::MAX));
+    let expire = |retention| world.offsets.expire(world.clock.now(), retention, |_| false).expect("noted");
+    assert_eq!(expire(Duration::MAX), 0);
+    assert_eq!(expire(Duration::ZERO), 1);
+    world.clock.jump(Timestamp(i64::MIN));
+    world.commit("g", 0, 6);
+    assert_eq!(expire(Duration::ZERO), 0);
+}
+
+#[test]
+fn the_lowest_offset_is_that_of_the_slowest_group_that_has_one() {
+    let (_, world) = world();
+    assert_eq!(world.offsets.passed().get(&(TOPIC, 1)).copied(), None);
+    for (group, partition, offset) in [("a", 1, 9), ("b", 1, 4), ("c", 0, 1), ("c", 2, 2), ("zz", 1, 7)] {
+        world.commit(group, partition, offset);
+    }
+    world.offsets.commit("other", &[Commit { topic: TopicId(8), partition: 1, offset: 0 }]).expect("committed");
+    assert_eq!(
+        [0, 1, 2, 3].map(|partition| world.offsets.passed().get(&(TOPIC, partition)).copied()),
+        [Some(1), Some(4), Some(2), None]
+    );
+    world.commit("b", 1, 20);
+    assert_eq!(world.offsets.passed().get(&(TOPIC, 1)).copied(), Some(7));
+    world.offsets.remove("zz", &[(TOPIC, 1)]).expect("removed");
+    assert_eq!(world.offsets.passed().get(&(TOPIC, 1)).copied(), Some(9));
+}
+
+#[test]
+fn what_is_taken_out_is_what_was_named_and_stays_out_after_a_power_cut() {
+    let (fs, world) = world();
+    let other = TopicId(8);
+    for group in ["a", "ab", "b"] {
+        let all = [commit(0, 1), commit(1, 2), Commit { topic: other, partition: 0, offset: 3 }];
+        world.offsets.commit(group, &all).expect("committed");
+    }
+    let removed = world.offsets.remove("a", &[(TOPIC, 1), (TOPIC, 1), (TOPIC, 9)]).expect("removed");
+    assert_eq!(removed.offsets, 1);
+    assert_eq!(world.offsets.remove_group("ab").expect("removed").offsets, 3);
+    assert_eq!(world.offsets.remove_group("nobody").expect("nothing to do").offsets, 0);
+    let removed = world.offsets.remove_topic(other).expect("removed");
+    assert_eq!(removed.offsets, 2);
+    world.offsets.journal().sync_to(removed.end).expect("synced");
+    let after = open(&fs.crash(0), &world.clock);
+    for world in [&world, &after] {
+        let left = |group| world.offsets.of_group(group).len();
+        assert_eq!(["a", "ab", "b"].map(left), [1, 0, 2]);
+        assert_eq!((world.offset("a", 0), world.offset("b", 1)), (Some(1), Some(2)));
+        assert_eq!(world.offsets.topics(), BTreeSet::from([TOPIC]));
+        let groups = world.offsets.groups(&BTreeSet::from([TOPIC]));
+        assert_eq!(groups.iter().map(|group| &**group).collect::<Vec<_>>(), ["a", "b"]);
+    }
+}
+
+#[test]
+fn epoch_and_metadata_are_kept_and_metadata_has_a_limit() {
+    let (fs, world) = world();
+    let longest = "ä".repeat(METADATA_BYTES_MAX / 2);
+    let note = |metadata| Note { leader_epoch: Some(3), metadata, ..Note::from(commit(0, 5)) };
+    world.offsets.note("g", &[note(&longest)]).expect("at the limit");
+    let too_long = format!("{longest}x");
+    let refusal = world.offsets.note("g", &[note("fine"), note(&too_long)]).expect_err("beyond it");
+    assert_eq!(
+        refusal.to_string(),
+        "offset.metadata.max.bytes = 4097 is refused: the metadata of a commit has at most 4096"
+    );
+    let (_, world) = world.again(&fs);
+    let (_, _, committed) = world.offsets.of_group("g").remove(0);
+    assert_eq!((committed.leader_epoch, committed.metadata), (Some(3), longest));
+    assert_eq!((committed.offset, committed.committed_at), (5, NOW));
+}
+
+#[test]
+fn a_long_life_is_read_back_as_it_was_and_the_log_stays_short() {
+    // More groups than are copied at a time, so that rewrites are in portions, with commits in between.
+    type Table = BTreeMap<(String, u32), u64>;
+    fn table(world: &World) -> Table {
+        let groups = world.offsets.groups(&BTreeSet::from([TOPIC]));
+        let of = |group: &str| {
+            let offsets = world.offsets.of_group(group).into_iter();
+            offsets.map(|(_, p, committed)| ((group.to_owned(), p), committed.offset)).collect::<Vec<_>>()
+        };
+        groups.iter().flat_map(|group| of(group)).collect()
+    }
+    fn sync(world: &World) -> Result<()> {
+        world.offsets.journal().sync_to(world.offsets.journal().end())
+    }
+    let (mut fs, mut world) = world();
+    let mut wanted = Table::new();
+    let mut number = 1_u64;
+    let mut random = |end: u64| {
+        number = number.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (number >> 33) % end
+    };
+    let mut rewrites = 0;
+    for round in 0..200 {
+        let group = format!("group-{:03}", random(60));
+        match random(20) {
+            0 => {
+                world.offsets.remove_group(&group).expect("removed");
+                wanted.retain(|(name, _), _| *name != group);
+            }
+            1 => {
+                world.expire(&[&group]);
+            }
+            _ => {
+                let commits: Vec<Commit> = (0..random(200) as u32).map(|p| commit(p % 7, random(1000))).collect();
+                world.offsets.commit(&group, &commits).expect("committed");
+                wanted.extend(commits.iter().map(|commit| ((group.clone(), commit.partition), commit.offset)));
+            }
+        }
+        let end = world.offsets.journal().end();
+        world.offsets.keep_short();
+        rewrites += u32::from(world.offsets.journal().end() > end);
+        assert_eq!(table(&world), wanted, "round {round}");
+        if round % 10 == 9 {
+            (fs, world) = world.again(&fs);
+            assert_eq!(table(&world), wanted, "after {round} and a restart");
+            sync(&world).expect("synced");
+            assert_eq!(table(&open(&fs.crash(round), &world.clock)), wanted, "after {round} and a power cut");
+        }
+    }
+    assert!(wanted.len() > 300, "{} entries: all were copied at once", wanted.len());
+    assert!(rewrites >= 2, "the log was written anew {rewrites} times");
+}
+
+#[test]
+fn commits_of_other_groups_go_on_while_the_log_is_written_anew() {
+    // In the field: every consumer stands still for as long as one sync takes.
+    let (fs, world) = world();
+    let world = std::sync::Arc::new(world);
+    let syncs = std::sync::Arc::new(std::sync::atomic::AtomicU64::new(0));
+    let all: Vec<Commit> = (0..4200).map(|number| commit(0, number)).collect();
+    world.offsets.commit("often", &all).expect("committed");
+    let (theirs, count) = (std::sync::Arc::clone(&world), std::sync::Arc::clone(&syncs));
+    fs.on_operation(move |_, operation| {
+        if operation.kind == OpKind::SyncData {
+            // In the middle of the rewrite, on its thread: a lock that it holds would be a deadlock.
+            let number = count.fetch_add(1, std::sync::atomic::Ordering::SeqCst) + 1;
+            theirs.commit("often", 0, 5000 + number);
+            theirs.commit("another", 0, number);
+        }
+    });
+    world.offsets.keep_short();
+    fs.on_operation(|_, _| {});
+    let syncs = syncs.load(std::sync::atomic::Ordering::SeqCst);
+    assert!(syncs > 0, "nothing was synced: the log was not written anew");
+    let after = open(&fs.kill(), &world.clock);
+    assert_eq!((after.offset("often", 0), after.offset("another", 0)), (Some(5000 + syncs), Some(syncs)));
+}
+
+#[test]
+fn a_commit_that_races_with_a_rewrite_is_not_overtaken_by_an_older_copy() {
+    // In the field: once in thousands of commits a group is found a little behind where it was acked to be.
+    let (fs, world) = world();
+    let group = |number: u64| format!("group-{number:03}");
+    for number in 0..600 {
+        world.commit(&group(number), 0, number);
+    }
+    let mut portions = 0;
+    let commit_some = || {
+        portions += 1;
+        // Copied already, about to be, later, never heard of; and one of each that goes.
+        for number in [0, 255, 256, 511, 599, 600 + portions, 299 + portions] {
+            world.commit(&group(number), 0, 1000 * portions);
+        }
+        for number in [1, 257, 598, 400 + portions] {
+            world.offsets.remove_group(&group(number)).expect("removed");
+            world.commit(&group(number + 40), 0, 1000 * portions + 1);
+        }
+    };
+    world.offsets.rewrite(commit_some).expect("written anew");
+    assert_eq!(portions, 3);
+    let after = open(&fs.kill(), &world.clock);
+    for number in 0..700 {
+        assert_eq!(after.offset(&group(number), 0), world.offset(&group(number), 0), "group {number}");
+    }
+}
+
+#[test]
+fn notes_of_a_queue_never_wait_for_the_disk() {
+    let (fs, world) = world();
+    let queue = world.broker.all_groups().take("q").expect("nobody else reads");
+    let note = |offset| queue.note(&[commit(0, offset)], "").expect("noted");
+    note(0);
+    let synced = fs.operations_of(OpKind::SyncData);
+    (1..5_000).for_each(note);
+    assert_eq!(fs.operations_of(OpKind::SyncData), synced);
+}
