@@ -1,8 +1,8 @@
-//! A cell: one workload with its parameters, run once for one peer in a process of its own.
+//! A cell: one workload with its parameters, run once for one peer in a separate process.
 //!
-//! The parent writes a cell as text on the child's command line, the child runs it and prints what it measured
-//! (`run.rs`). A process per cell keeps what a peer leaves behind (threads, allocator state, statics, held files)
-//! out of the next figure.
+//! The parent passes the cell as text on the child's command line, and the child prints its measurements (see
+//! `run.rs`). Using one process per cell keeps a peer's threads, allocator state, statics and open files from affecting
+//! the next measurement.
 
 use std::fmt;
 use std::panic::{self, AssertUnwindSafe};
@@ -18,39 +18,40 @@ use crate::queue;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cell {
-    /// A and B: producers append for `run_ms`, or until `bytes_max` bytes of records were appended.
+    /// Workloads A and B: producers append for `run_ms`, or until they have appended `bytes_max` bytes.
     Append { level: Level, record_bytes: usize, producers: usize, batch: usize, run_ms: u64, bytes_max: u64 },
-    /// First half of C and D: writes so many records and dies by SIGKILL.
+    /// First step of workloads C and D: writes `records` records, then kills the process with SIGKILL.
     Fill { record_bytes: usize, records: u64 },
-    /// Second half of C and D: opens what `Fill` left, appends one record, reads everything.
+    /// Second step of workloads C and D: opens the log that `Fill` left, appends one record and reads everything.
     Reopen { record_bytes: usize, records: u64 },
-    /// E: one consumer follows one producer that appends so many records a second.
+    /// Workload E: one consumer follows one producer that appends `per_second` records per second.
     Tail { record_bytes: usize, per_second: u64, run_ms: u64 },
-    /// F to N: what goes from thread to thread in memory.
+    /// Workloads F to N: in-memory channels and rings.
     Memory(memory::Cell),
-    /// O: jobs of a durable queue.
+    /// Workload O: a durable work queue.
     Queue(queue::Cell),
 }
 
-/// What a cell measured, by name.
+/// The measurements of one cell, as pairs of name and value.
 pub(crate) type Figures = Vec<(&'static str, f64)>;
 
-/// Records a second.
+/// Name of the throughput measurement, in records per second.
 pub(crate) const RATE: &str = "rate";
-/// Records appended or jobs done in all, warm-up included: to be held against a count of the sync calls (README.md).
+/// Name of the total count of records or jobs, including the warm-up. `README.md` compares it with the number of fsync
+/// calls.
 pub(crate) const RECORDS: &str = "records";
-/// Seconds until the log was open and had taken a record.
+/// Name of the recovery time: seconds until the log was open and had accepted a record.
 pub(crate) const READY: &str = "ready_s";
 pub(crate) const P50: &str = "p50_s";
 pub(crate) const P99: &str = "p99_s";
 pub(crate) const P999: &str = "p99.9_s";
 
-/// Producers and workers warm up so long before the clock starts.
+/// Time that producers and workers run before the measurement starts.
 pub(crate) const WARM_UP: Duration = Duration::from_millis(100);
-/// Records per append call while filling: large, so that a peer that always syncs can fill in reasonable time, and
-/// below the largest message of 1,000,000 B that commitlog takes.
+/// Records per append call while filling a log. The batch is large enough for a peer that fsyncs every call, and stays
+/// below commitlog's message limit of 1,000,000 B.
 const FILL_BATCH: usize = 500;
-/// A follower may lag so long behind the producer's planned end.
+/// Time after the producer's scheduled end at which a following consumer gives up.
 const TAIL_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Runs `cell` for `peer` in `dir`, in this process.
@@ -71,17 +72,17 @@ pub(crate) fn run<P: Peer>(peer: &P, cell: &Cell, dir: &Path) -> Result<Figures>
             let log = peer.open(dir, Level::Appended, Calls::Single)?;
             tail(&log, record_bytes, per_second, Duration::from_millis(run_ms))
         }
-        Cell::Memory(_) | Cell::Queue(_) => Err("a log only does the work of logs".into()),
+        Cell::Memory(_) | Cell::Queue(_) => Err("a log peer cannot run a memory or queue workload".into()),
     }
 }
 
-/// What each producer of an append workload does.
+/// Parameters for each producer of an append workload.
 struct Work {
     level: Level,
     record_bytes: usize,
     batch: usize,
     run: Duration,
-    /// Records a producer appends at most; bounds the bytes on the disk and in the page cache.
+    /// Maximum number of records per producer. It limits disk and page cache usage.
     quota: u64,
 }
 
@@ -98,7 +99,7 @@ fn append<L: Log>(log: &L, producers: usize, work: &Work) -> Result<Figures> {
         start_line.wait();
         let start = Instant::now();
         finish_line.wait();
-        // Records still queued inside the peer are not appended yet: what drains them is part of the work.
+        // The time includes draining the peer's internal queues, because queued records are not yet appended.
         let settled = log.settle();
         let elapsed = start.elapsed();
         let mut outcomes: Vec<Result<Produced>> = threads
@@ -122,14 +123,14 @@ fn append<L: Log>(log: &L, producers: usize, work: &Work) -> Result<Figures> {
 }
 
 struct Produced {
-    /// Records appended between the two lines.
+    /// Records appended during the measurement.
     timed: u64,
-    /// Those and the ones of the warm-up.
+    /// Records appended in total, including the warm-up.
     in_all: u64,
 }
 
-/// One producer: warms up, waits for the others, appends. Passes both lines even when the peer fails or panics, so
-/// that nobody waits for ever.
+/// Runs one producer: warms up, waits at the start barrier and appends. It reaches both barriers even if the peer fails
+/// or panics, so the other threads cannot deadlock.
 fn produce<L: Log>(log: &L, id: u64, work: &Work, start: &Barrier, finish: &Barrier) -> Result<Produced> {
     let mut source = Source::new(id, work.record_bytes);
     let warm = or_panicked(|| {
@@ -146,15 +147,15 @@ fn produce<L: Log>(log: &L, id: u64, work: &Work, start: &Barrier, finish: &Barr
     Ok(Produced { timed: source.taken() - before, in_all: source.taken() })
 }
 
-/// A panic inside `work` becomes an error; its message is on standard error.
+/// Runs `work` and converts a panic into an error. The panic message goes to standard error.
 pub(crate) fn or_panicked<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
-    // What `work` leaves half done is not looked at again: the cell has failed.
+    // Unwind safety does not matter: after a panic the cell has failed and its state is discarded.
     panic::catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|_| Err("a thread panicked".into()))
 }
 
-/// Appends until `run` or `quota` is used up, and leaves nothing held back.
+/// Appends until `run` has elapsed or `quota` records are sent, then flushes the producer.
 fn pump<P: Producer>(producer: &mut P, source: &mut Source, work: &Work, run: Duration, quota: u64) -> Result<()> {
-    // A look at the clock costs as much as a fast append: seldom enough to vanish, often enough to stop in time.
+    // Reading the clock costs as much as a fast append, so check it only about once per 64 unsynced records.
     let looks_every = if work.level == Level::Synced { 1 } else { (64 / work.batch).max(1) };
     let end = source.taken() + quota;
     let start = Instant::now();
@@ -178,9 +179,9 @@ fn fill<L: Log>(log: &L, record_bytes: usize, records: u64) -> Result<Figures> {
     }
     producer.finish()?;
     log.settle()?;
-    // The process dies as on the field: nothing is closed, nothing dropped.
+    // Simulate a crash: nothing is closed and no destructor runs.
     rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL)?;
-    unreachable!("SIGKILL cannot be survived")
+    unreachable!("the process is still running after SIGKILL")
 }
 
 fn reopen<P: Peer>(peer: &P, dir: &Path, record_bytes: usize, records: u64) -> Result<Figures> {
@@ -199,7 +200,7 @@ fn reopen<P: Peer>(peer: &P, dir: &Path, record_bytes: usize, records: u64) -> R
     Ok(vec![(READY, ready.as_secs_f64()), (RATE, rate)])
 }
 
-/// `Fill` ends with a whole batch.
+/// Returns the number of records that `Fill` really writes, which is rounded up to a whole batch.
 fn filled(records: u64) -> u64 {
     records.next_multiple_of(FILL_BATCH as u64)
 }
@@ -207,7 +208,7 @@ fn filled(records: u64) -> u64 {
 fn tail<L: Log>(log: &L, record_bytes: usize, per_second: u64, run: Duration) -> Result<Figures> {
     let records = (run.as_secs_f64() * per_second as f64) as u64;
     let period = Duration::from_secs(1) / per_second as u32;
-    // The producer exists before the follower: some peers show no log to readers before that.
+    // Create the producer first, because some peers cannot open a reader before a writer exists.
     let mut producer = log.producer()?;
     let base = Instant::now();
     let latencies_ns = thread::scope(|scope| {
@@ -220,8 +221,8 @@ fn tail<L: Log>(log: &L, record_bytes: usize, per_second: u64, run: Duration) ->
         let first = base.elapsed() + WARM_UP;
         for nth in 0..records as u32 {
             let due = first + period * nth;
-            // A producer that is late does not shift the schedule: a stall inside the log counts for every record
-            // that should have been appended meanwhile.
+            // A late send does not shift the schedule, so a stall in the log counts against every record that was due
+            // during it.
             while base.elapsed() < due {
                 thread::yield_now();
             }
@@ -233,7 +234,7 @@ fn tail<L: Log>(log: &L, record_bytes: usize, per_second: u64, run: Duration) ->
     Ok(vec![(P50, quantile(0.5)), (P99, quantile(0.99)), (P999, quantile(0.999))])
 }
 
-/// Reads the log back: no peer wins by not doing the work.
+/// Reads the log back and compares it with `expected`, so that a peer cannot win by dropping records.
 fn check_contents<L: Log>(log: &L, expected: Tally) -> Result<()> {
     let mut read = Tally::default();
     log.read_all(&mut read)?;
@@ -293,7 +294,7 @@ impl FromStr for Cell {
             },
             ["memory", ..] => Cell::Memory(memory::Cell::parse(&words[1..])?),
             ["queue", ..] => Cell::Queue(queue::Cell::parse(&words[1..])?),
-            _ => return Err(format!("`{text}` is not a cell").into()),
+            _ => return Err(format!("cannot parse the cell `{text}`").into()),
         })
     }
 }
@@ -308,11 +309,11 @@ mod tests {
     use std::sync::Mutex;
     use std::time::Duration;
 
-    /// A log in memory that keeps every `keeps`-th record only, and panics if that is every zeroth.
+    /// An in-memory log that keeps only every `keeps`-th record. Appending panics if `keeps` is 0.
     struct Lossy {
         records: Mutex<Vec<Vec<u8>>>,
         keeps: usize,
-        /// Whether records wait in their producer until it is asked to finish.
+        /// Whether producers buffer their records until `finish` is called.
         holds_back: bool,
     }
 
@@ -358,7 +359,7 @@ mod tests {
 
     impl Producer for LossyProducer<'_> {
         fn send(&mut self, record: &[u8]) -> Result<()> {
-            assert!(self.log.keeps > 0, "asked to panic");
+            assert!(self.log.keeps > 0, "deliberate test panic");
             self.nth += 1;
             if self.nth.is_multiple_of(self.log.keeps) {
                 self.held.push(record.to_vec());
@@ -381,32 +382,32 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_keeps_everything_passes() {
+    fn lossless_log_passes_append_and_tail_checks() {
         for batch in [1, 100] {
-            append(&lossy(1), 2, &work(batch)).expect("nothing was lost");
+            append(&lossy(1), 2, &work(batch)).expect("a lossless log failed the check");
         }
-        tail(&lossy(1), 100, 1000, Duration::from_millis(20)).expect("nothing was lost");
+        tail(&lossy(1), 100, 1000, Duration::from_millis(20)).expect("a lossless log failed the check");
     }
 
     #[test]
-    fn a_log_that_loses_records_gets_no_figure() {
-        append(&lossy(2), 2, &work(1)).expect_err("half of the records are gone");
-        tail(&lossy(2), 100, 1000, Duration::from_millis(20)).expect_err("half of the records are gone");
+    fn lossy_log_fails_append_and_tail_checks() {
+        append(&lossy(2), 2, &work(1)).expect_err("a lossy log passed the check");
+        tail(&lossy(2), 100, 1000, Duration::from_millis(20)).expect_err("a lossy log passed the check");
     }
 
     #[test]
-    fn what_a_producer_holds_back_is_appended_before_the_clock_stops() {
+    fn buffered_records_are_flushed_before_timer_stops() {
         let log = Lossy { holds_back: true, ..lossy(1) };
-        append(&log, 2, &work(1)).expect("nothing was left behind in a producer");
+        append(&log, 2, &work(1)).expect("buffered records were not flushed");
     }
 
     #[test]
-    fn a_producer_that_panics_fails_the_cell_and_stops_nobody() {
-        append(&lossy(0), 2, &work(1)).expect_err("every append panics");
+    fn producer_panic_fails_cell_without_deadlock() {
+        append(&lossy(0), 2, &work(1)).expect_err("the cell passed despite a panic");
     }
 
     #[test]
-    fn a_cell_survives_the_command_line() {
+    fn cell_round_trips_through_its_text_form() {
         let cells = [
             Cell::Append {
                 level: Level::Synced,
@@ -432,7 +433,7 @@ mod tests {
             Cell::Queue(queue::Cell { level: Level::Synced, workers: 4, batch: 100, run_ms: 500, jobs: 7 }),
         ];
         for cell in cells {
-            assert_eq!(cell.to_string().parse::<Cell>().expect("a cell reads what it writes"), cell);
+            assert_eq!(cell.to_string().parse::<Cell>().expect("cannot parse a formatted cell"), cell);
         }
     }
 }

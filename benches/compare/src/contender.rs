@@ -1,7 +1,7 @@
-//! A contender: one row of the tables, whatever kind of work it does.
+//! The `Contender` trait: a type-erased implementation under test, which gets one row in each table that applies to it.
 //!
-//! What runs cells (`run.rs`) and draws tables (`report.rs`) knows contenders only so; the logs are in `peers`, the
-//! channels and rings in `memory`.
+//! The runner (`run.rs`) and the report (`report.rs`) use only this trait. The logs are in `peers`, the channels and
+//! rings in `memory`, and the work queues in `queue`.
 
 use std::path::Path;
 
@@ -12,44 +12,45 @@ use crate::plan::Task;
 pub(crate) trait Contender {
     fn label(&self) -> Label;
 
-    /// Whether the contender has a row in the task's table, and what stands there.
+    /// Returns whether the contender can run `task`, and the descriptive columns of its row.
     fn fit(&self, task: &Task) -> Fit;
 
-    /// Runs one cell of a task that it fits, in `dir`, in this process.
+    /// Runs one cell in this process, with its files in `dir`. The contender must fit the cell's task.
     fn run(&self, cell: &Cell, dir: &Path) -> Result<Figures>;
 
-    /// Whether `cell` is of the contender's kind: names are only distinct among those of one kind.
+    /// Returns whether the contender handles this kind of cell (log, memory or queue). Contender names are unique only
+    /// within one kind.
     fn knows(&self, cell: &Cell) -> bool;
 }
 
 pub(crate) struct Label {
     /// The name in the tables and on the command line.
     pub(crate) name: &'static str,
-    /// The name in `Cargo.lock`, where the version is taken from.
+    /// The package name in `Cargo.lock`, used to look up the version.
     pub(crate) package: &'static str,
-    /// Findings from the source that a figure alone would hide.
+    /// Caveats found in the contender's source code, printed below the tables.
     pub(crate) notes: &'static [&'static str],
 }
 
-/// The name of Headwater's first row; its figures are what the others are divided into.
+/// The name of Headwater's main row, the baseline of all ratios.
 pub(crate) const HEADWATER: &str = "Headwater";
 
 impl Label {
-    /// Whether this is Headwater, in one of its rows.
+    /// Returns whether the label belongs to one of Headwater's rows.
     pub(crate) fn is_own(&self) -> bool {
         self.package == "headwater"
     }
 }
 
 pub(crate) enum Fit {
-    /// No row in the task's table.
+    /// The contender has no row in the task's table.
     LeftOut,
-    /// A row without figures: the contender does not offer what the task asks for.
+    /// The contender gets a row without results, because it lacks the feature that the task needs.
     Excused { facts: Vec<&'static str>, why: &'static str },
     Fits {
-        /// What stands in the columns that are no figures, as many as the task's topic has.
+        /// The contents of the descriptive columns, one for each entry of `Topic::facts`.
         facts: Vec<&'static str>,
-        /// Set where the contender's call is not quite the one the task names: marks the figure, and explains.
+        /// A footnote for the result, set if the contender uses a different call than the task specifies.
         remark: Option<&'static str>,
     },
 }

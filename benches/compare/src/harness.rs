@@ -1,7 +1,7 @@
-//! What a peer must offer to be measured, and the records it is given.
+//! The traits that a log must implement to be measured, and the generator of its test records.
 //!
-//! Every peer is compiled against the same generic workloads (`cell.rs`): nothing on the path of a record is
-//! a virtual call, and no peer has a loop of its own.
+//! The workloads in `cell.rs` are generic over these traits. All peers therefore share the same loops, and the path of
+//! a record has no virtual call.
 
 use std::error::Error;
 use std::fmt;
@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 
 pub(crate) type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
-/// What has happened to a record when the append call has returned.
+/// The durability of a record when the append call returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Level {
-    /// It is in the log, but no sync was asked for.
+    /// The record is in the log, but has not necessarily been fsynced.
     Appended,
-    /// It survives power loss.
+    /// The record survives a power loss.
     Synced,
 }
 
@@ -42,7 +42,7 @@ impl FromStr for Level {
     }
 }
 
-/// Which append call a workload will use, for a peer that must be opened differently for each.
+/// The append call that a workload will use. Some peers must be opened differently for each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Calls {
     Single,
@@ -57,7 +57,7 @@ pub(crate) trait Peer: Sync {
 
     /// Opens or creates the log in `dir`.
     ///
-    /// A peer that cannot append without a sync opens at [`Level::Synced`] whatever `level` says.
+    /// A peer that fsyncs every append ignores `level` and opens at [`Level::Synced`].
     fn open(&self, dir: &Path, level: Level, calls: Calls) -> Result<Self::Log>;
 }
 
@@ -67,69 +67,69 @@ pub(crate) trait Log: Sync {
     where
         Self: 'a;
 
-    /// Called by each producing thread for itself.
+    /// Creates a producer. Each producing thread calls this once.
     fn producer(&self) -> Result<Self::Producer<'_>>;
 
-    /// Returns when everything appended has left the process's own queues.
+    /// Blocks until all appended records have left the peer's in-process queues.
     fn settle(&self) -> Result<()> {
         Ok(())
     }
 
-    /// Reads every record from the start, in order, with the check that the peer's reader makes.
+    /// Reads every record in order into `tally`, with the integrity check that the peer's reader normally makes.
     fn read_all(&self, tally: &mut Tally) -> Result<()>;
 
-    /// Shows `watch` every record from the start as it appears, until `watch` has seen enough.
+    /// Passes every record to `watch` as it appears, from the start of the log, until `watch` returns `Break`.
     ///
-    /// Only called if the card says that the peer can be followed.
+    /// Called only if `Card::follows` is true.
     fn follow(&self, _watch: &mut Watch) -> Result<()> {
-        Err("this peer cannot be followed".into())
+        Err("this peer cannot read a log while it grows".into())
     }
 }
 
-/// One thread's way into the log. Both calls return at the level that the log was opened with.
+/// One thread's append handle. Both send methods return once the records have reached the log's `Level`.
 pub(crate) trait Producer {
     fn send(&mut self, record: &[u8]) -> Result<()>;
 
-    /// Appends all of `batch`; a peer without such a call loops, and its card says so.
+    /// Appends all records of `batch`. A peer without a batch call loops, and declares that in `Card::batch_loops`.
     fn send_batch(&mut self, batch: Batch<'_>) -> Result<()>;
 
-    /// Returns when nothing is held back any more and every append of this producer has succeeded.
+    /// Flushes buffered records, and returns once every append of this producer has succeeded.
     fn finish(&mut self) -> Result<()> {
         Ok(())
     }
 }
 
-/// What a reader of the tables must know about a peer.
+/// A log peer's name, capabilities and caveats, as shown in the tables.
 pub(crate) struct Card {
     /// The name in the tables and on the command line.
     pub(crate) name: &'static str,
-    /// The name in `Cargo.lock`, where the version is taken from.
+    /// The package name in `Cargo.lock`, used to look up the version.
     pub(crate) package: &'static str,
-    /// The integrity check, when writing and when reading.
+    /// Description of the checksum that the peer writes and verifies.
     pub(crate) check: &'static str,
-    /// Where a record is when an append without sync returns; none if every append is synced.
+    /// Location of a record when an unsynced append returns, or `None` if the peer fsyncs every append.
     pub(crate) appended: Option<&'static str>,
     pub(crate) synced: Synced,
     /// The levels at which a batch is a loop over single appends.
     pub(crate) batch_loops: &'static [Level],
     /// Whether a consumer can follow the log while it grows.
     pub(crate) follows: bool,
-    /// The row of a call that returns before its record is in the log: a second row of the same peer, which has a
-    /// place only where records are appended one by one without sync, and is left out elsewhere.
+    /// Whether the append call returns before the record is in the log. Such a variant is an extra row for its peer,
+    /// and appears only in the tables of single unsynced appends.
     pub(crate) returns_early: bool,
-    /// Findings from the peer's source that a figure alone would hide.
+    /// Caveats found in the peer's source code, printed below the tables.
     pub(crate) notes: &'static [&'static str],
 }
 
 /// Whether the peer has an append that is durable when it returns.
 pub(crate) enum Synced {
-    /// The system call that makes it so.
+    /// The peer has a durable append, which uses this system call.
     By(&'static str),
-    /// Why there is none.
+    /// The peer has no durable append, for this reason.
     Never(&'static str),
 }
 
-/// Records of one length, back to back.
+/// Records of equal length, stored contiguously.
 #[derive(Clone, Copy)]
 pub(crate) struct Batch<'a> {
     bytes: &'a [u8],
@@ -146,8 +146,8 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// An endless supply of records, cheap enough not to be what is measured: the bodies are made once, each record
-/// costs one store of its number.
+/// A record generator with negligible cost. The bodies are generated once, and each record only needs its sequence
+/// number written.
 pub(crate) struct Source {
     pool: Vec<u8>,
     record_bytes: usize,
@@ -157,12 +157,13 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    /// Bodies in the pool; a multiple of every batch size. At 100 B the pool outgrows the 64 KiB window of LZ4, so
-    /// that no peer gains by compressing.
+    /// Number of record bodies in the pool; a multiple of every batch size. Even with 100 B records the pool exceeds
+    /// LZ4's 64 KiB window, so no peer gains from compression.
     const SLOTS: u64 = 1000;
-    /// Record = number (8 B, little-endian), time (8 B, only when followed), body.
+    /// Minimum record size. A record has an 8-byte little-endian number, an 8-byte scheduled time (used only in
+    /// workload E) and a body.
     pub(crate) const RECORD_BYTES_MIN: usize = 16;
-    /// Numbers of different producers never meet.
+    /// Bit position of the producer ID in a record number, which keeps the numbers of different producers distinct.
     const PRODUCER_SHIFT: u32 = 48;
 
     pub(crate) fn new(producer: u64, record_bytes: usize) -> Self {
@@ -179,7 +180,7 @@ impl Source {
         Source { pool, record_bytes, producer, next: 0 }
     }
 
-    /// How many records were taken.
+    /// Returns the number of records generated so far.
     pub(crate) fn taken(&self) -> u64 {
         self.next
     }
@@ -188,7 +189,7 @@ impl Source {
         self.batch(1).bytes
     }
 
-    /// A record that says when it was due.
+    /// Returns the next record, stamped with its scheduled send time.
     pub(crate) fn record_due(&mut self, due_ns: u64) -> &[u8] {
         let at = self.number();
         self.pool[at + 8..at + 16].copy_from_slice(&due_ns.to_le_bytes());
@@ -204,7 +205,7 @@ impl Source {
         Batch { bytes: &self.pool[from..from + records * self.record_bytes], record_bytes: self.record_bytes }
     }
 
-    /// What a reader must have seen if it saw exactly the first `records` of this source.
+    /// Returns the tally of the first `records` records that the given producer generates.
     pub(crate) fn expected(producer: u64, record_bytes: usize, records: u64) -> Tally {
         let mut source = Source::new(producer, record_bytes);
         let mut tally = Tally::default();
@@ -224,10 +225,10 @@ impl Source {
     }
 }
 
-/// What was read: equal tallies mean the same records, in any order.
+/// An order-independent checksum of a set of records.
 ///
-/// Every byte of a record is looked at, as a consumer would; a zero-copy reader without a check is not credited for
-/// data that nobody touched.
+/// Computing it touches every byte, as a real consumer would. A zero-copy reader therefore gets no credit for data that
+/// it never accessed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
     pub(crate) records: u64,
@@ -255,24 +256,24 @@ impl Tally {
     }
 }
 
-/// What a follower reports to: takes the time of each record seen and says when to stop.
+/// The latency recorder of a following consumer. It also checks the order and decides when the consumer stops.
 pub(crate) struct Watch {
     base: Instant,
     deadline: Instant,
     expected: u64,
     latencies_ns: Vec<u64>,
-    /// The first record that was not the one expected.
+    /// Description of the first unexpected record, if there was one.
     disorder: Option<String>,
 }
 
 impl Watch {
-    /// Times are counted from `base`; the follower gives up `patience` later if `expected` records were not seen.
+    /// Creates a recorder that measures times from `base` and expects `expected` records within `patience`.
     pub(crate) fn new(base: Instant, expected: u64, patience: Duration) -> Self {
         let latencies_ns = Vec::with_capacity(expected as usize);
         Watch { base, deadline: base + patience, expected, latencies_ns, disorder: None }
     }
 
-    /// Notes a record; breaks after the last one.
+    /// Records the latency of one record. Returns `Break` after the last record or an unexpected one.
     pub(crate) fn saw(&mut self, record: &[u8]) -> ControlFlow<()> {
         let now_ns = self.base.elapsed().as_nanos() as u64;
         let (number, due_ns) = match record.as_chunks::<8>().0 {
@@ -284,20 +285,20 @@ impl Watch {
         };
         let seen = self.latencies_ns.len() as u64;
         if number != seen {
-            self.disorder = Some(format!("saw record {number} where record {seen} was due"));
+            self.disorder = Some(format!("received record {number}, expected record {seen}"));
             return ControlFlow::Break(());
         }
         self.latencies_ns.push(now_ns.saturating_sub(due_ns));
         if seen + 1 == self.expected { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
-    /// Nothing new: lets another thread run; breaks when patience is at its end.
+    /// Yields the thread when no record is available. Returns `Break` once the deadline has passed.
     pub(crate) fn idle(&mut self) -> ControlFlow<()> {
         std::thread::yield_now();
         if Instant::now() > self.deadline { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
-    /// The latencies, sorted; an error if a record was missed or came out of order.
+    /// Returns the sorted latencies, or an error if a record was missing or out of order.
     pub(crate) fn finish(mut self) -> Result<Vec<u64>> {
         if let Some(disorder) = self.disorder {
             return Err(disorder.into());

@@ -1,4 +1,4 @@
-//! Headwater itself, by its public API only.
+//! Log adapter for Headwater. It uses only the public API.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -8,26 +8,26 @@ use headwater::{Acks, Broker, Record, Start, Topic};
 
 use crate::harness::{Batch, Calls, Card, Level, Log, Peer, Producer, Result, Synced, Tally, Watch};
 
-/// Headwater, by one of its two ways to append a single record. Each has its own row.
+/// Headwater with one of its two calls for appending a single record. Each call gets its own row.
 pub(crate) struct Headwater {
     pub(crate) way: Way,
 }
 
-/// When the append call returns.
+/// The call used to append a single record.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Way {
-    /// `send`: when the record is in the log, like every other peer's append.
+    /// `send`, which returns once the record is in the log.
     Waiting,
-    /// `send_nowait`: when the record was taken into an open batch, which is appended when it is full or after its
-    /// linger. No other peer's append returns so early but rewal's.
+    /// `send_nowait`, which returns once the record is in an open batch. The batch is appended when it is full or its
+    /// linger time expires. Among the peers, only rewal returns this early.
     Nowait,
 }
 
-/// Waiting for records that must be there takes no time; at the log's end it says that the end is reached.
+/// Poll timeout for reading a complete log. The records already exist, so an empty poll means the end of the log.
 const READ_WAIT: Duration = Duration::ZERO;
-/// A follower waits so long before it looks at the clock.
+/// Poll timeout of a following consumer, after which it checks its deadline.
 const FOLLOW_WAIT: Duration = Duration::from_millis(100);
-/// A reader of the whole log asks for as many records at once as 1 MiB, the default of a poll's bytes, may hold.
+/// Record limit per poll when reading a complete log: about as many as fit in a poll's default limit of 1 MiB.
 const READ_RECORDS: usize = 10_000;
 
 impl Peer for Headwater {
@@ -45,8 +45,8 @@ impl Peer for Headwater {
             returns_early: false,
             notes: &[
                 "one partition, default settings; every record carries a timestamp and may carry a key and headers",
-                "A includes what a thread of its own syncs meanwhile, at the latest every 32 MiB; no append waits for it",
-                "opening checks what lies behind the last note of a sync; a reader checks the rest when it gets there",
+                "A includes a background thread that fsyncs at least every 32 MiB; appends do not wait for it",
+                "opening verifies the data after the recovery point; older data is verified when it is read",
             ],
         };
         match self.way {
@@ -56,8 +56,8 @@ impl Peer for Headwater {
                 appended: Some("an open batch in the process's memory: SIGKILL loses it"),
                 returns_early: true,
                 notes: &[
-                    "`send_nowait`, whose tickets nobody waits for; A counts until a flush has appended all of them",
-                    "only in A, one by one: a call that returns before its record is in the log is no append for B to E",
+                    "`send_nowait` without waiting for each result; the time includes a final flush",
+                    "measured only for single appends in A, because the call returns before the record is in the log",
                 ],
                 ..card
             },
@@ -126,7 +126,7 @@ impl Producer for HeadwaterProducer {
                 self.producer.send(record).map_err(headwater::Error::from)?;
             }
             Way::Nowait => {
-                // An error that no ticket is asked for is told by the flush.
+                // The future can be dropped, because `flush` reports any delivery error.
                 drop(self.producer.send_nowait(record).map_err(headwater::Error::from)?);
             }
         }

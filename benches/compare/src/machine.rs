@@ -1,11 +1,11 @@
-//! What the figures depend on: machine, file system, date.
+//! Describes the environment of a run: machine, file system and date.
 
 use std::fs;
 use std::path::Path;
 use std::thread;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Cores, processor, memory, kernel.
+/// Returns the core count, processor model, memory size and kernel version.
 pub(crate) fn summary() -> String {
     let cores = thread::available_parallelism().map_or_else(|_| "?".to_owned(), |cores| cores.to_string());
     let processor = field("/proc/cpuinfo", "model name").unwrap_or_else(|| "unknown processor".to_owned());
@@ -14,14 +14,14 @@ pub(crate) fn summary() -> String {
     format!("{cores} cores, {processor}, {memory} memory, {} {}", std::env::consts::OS, kernel.trim())
 }
 
-/// The first `name : value` line of a file in /proc.
+/// Returns the value of the first `name : value` line of a file in /proc.
 fn field(path: &str, name: &str) -> Option<String> {
     let text = fs::read_to_string(path).ok()?;
     let line = text.lines().find(|line| line.starts_with(name))?;
     Some(line.split_once(':')?.1.trim().to_owned())
 }
 
-/// Type and device of the mount that holds `dir`.
+/// Returns the file system type and device of the mount that contains `dir`.
 pub(crate) fn file_system(dir: &Path) -> String {
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     mounts
@@ -35,18 +35,18 @@ pub(crate) fn file_system(dir: &Path) -> String {
                 (point.len(), kind.join(" on "))
             })
         })
-        // The longest mount point is the innermost; of equal ones the last hides the others.
+        // The longest mount point is the innermost. Among equal ones, the last mount hides the earlier ones.
         .max_by_key(|(depth, _)| *depth)
         .map_or_else(|| "unknown".to_owned(), |(_, kind)| kind)
 }
 
-/// Today, in UTC.
+/// Returns today's date in UTC.
 pub(crate) fn date() -> String {
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     civil_date(seconds / 86_400)
 }
 
-/// Days since 1970-01-01 to `year-month-day`.
+/// Converts days since 1970-01-01 to `year-month-day`.
 fn civil_date(days: u64) -> String {
     let is_leap = |year: u64| year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
     let (mut year, mut day) = (1970, days);

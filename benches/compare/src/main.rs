@@ -1,4 +1,5 @@
-//! Headwater and its peers at the same work: see README.md for the workloads and how to read the tables.
+//! Runs the same workloads on Headwater and on comparable crates (its peers). `README.md` describes the workloads and
+//! the tables.
 
 mod cell;
 mod contender;
@@ -27,13 +28,13 @@ use crate::run::Runner;
 const USAGE: &str =
     "usage: headwater-compare [--quick] [--only A,B,…] [--rows TEXT] [--peers NAME,…] [--rounds N] [--dir DIR]
 
-  --quick     short cells: for a first look, not for quoting
-  --only      the workloads to run; all without it. A to E are logs, F to N channels and rings in
+  --quick     Use short runs, which are less accurate
+  --only      Workloads to run (default: all). A to E are logs, F to N channels and rings in
               memory, O work queues
-  --rows      only the tables whose title contains TEXT, in whatever case
-  --peers     the peers to run; all without it
-  --rounds    runs of each cell, of which the median counts; 3 without it
-  --dir       where logs are written; ./target/compare without it
+  --rows      Run only the tables whose title contains TEXT, ignoring case
+  --peers     Peers to run (default: all)
+  --rounds    Runs per measurement, of which the median is reported (default: 3)
+  --dir       Directory for the logs (default: ./target/compare)
 
 The tables go to standard output, the progress to standard error.";
 
@@ -58,18 +59,18 @@ fn main() -> ExitCode {
 struct Options {
     scale: Scale,
     workloads: BTreeSet<char>,
-    /// What a table's title must contain, in lower case; empty for all.
+    /// Lower-case text that a table's title must contain. Empty selects all tables.
     rows: String,
-    /// Names; empty for all.
+    /// Names of the peers to run. Empty selects all peers.
     peers: Vec<String>,
     rounds: usize,
     dir: PathBuf,
-    /// Given by the parent process to its children: run this and print its figures.
+    /// The single cell to run. Only set in a child process.
     cell: Option<Cell>,
 }
 
 impl Options {
-    /// `None` if help was asked for.
+    /// Parses the command line. Returns `None` if it asks for help.
     fn parse(mut words: impl Iterator<Item = String>) -> Result<Option<Self>> {
         let mut options = Options {
             scale: Scale::FULL,
@@ -116,7 +117,7 @@ impl Options {
         contenders.extend(queue::all());
         let names: Vec<&str> = contenders.iter().map(|contender| contender.label().name).collect();
         if let Some(unknown) = self.peers.iter().find(|name| !names.contains(&name.as_str())) {
-            return Err(format!("no peer is named {unknown}; there are {}", names.join(", ")).into());
+            return Err(format!("unknown peer {unknown}; choose from {}", names.join(", ")).into());
         }
         contenders
             .retain(|contender| self.peers.is_empty() || self.peers.iter().any(|name| name == contender.label().name));
@@ -129,10 +130,10 @@ impl Options {
         tasks
     }
 
-    /// The child's part.
+    /// Runs one cell in a child process and prints its measurements.
     fn run_cell(&self, cell: &Cell, mut contenders: Vec<Box<dyn Contender>>) -> Result<()> {
         contenders.retain(|contender| contender.knows(cell));
-        let [contender] = &contenders[..] else { return Err("a cell is run for one peer".into()) };
+        let [contender] = &contenders[..] else { return Err("--cell needs exactly one peer in --peers".into()) };
         let figures = contender.run(cell, &self.dir)?;
         for (name, value) in figures {
             println!("{} {name} {value:e}", run::FIGURE);
@@ -140,7 +141,7 @@ impl Options {
         Ok(())
     }
 
-    /// The parent's part: prints each table when it is done.
+    /// Runs all selected tasks from the parent process, and prints each table as soon as it is complete.
     fn compare(&self, contenders: &[Box<dyn Contender>]) -> Result<()> {
         std::fs::create_dir_all(&self.dir)?;
         let dir = self.dir.canonicalize()?;
@@ -165,7 +166,7 @@ fn parse_workloads(list: &str) -> Result<BTreeSet<char>> {
     list.split(',')
         .map(|name| match name.chars().collect::<Vec<_>>()[..] {
             [workload] if plan::WORKLOADS.contains(workload) => Ok(workload),
-            _ => Err(format!("`{name}` is none of the workloads {}", plan::WORKLOADS).into()),
+            _ => Err(format!("unknown workload `{name}`; choose from {}", plan::WORKLOADS).into()),
         })
         .collect()
 }

@@ -1,4 +1,4 @@
-//! The tasks of a run: which cells, which columns they fill.
+//! The tasks of a run: the cells to measure and the table columns that they fill.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use crate::harness::Level;
 use crate::memory;
 use crate::queue;
 
-/// Cells that are run together for a peer and make one table.
+/// The definition of one table. Its cells run in sequence for each peer.
 pub(crate) struct Task {
     pub(crate) topic: Topic,
     pub(crate) title: String,
@@ -15,7 +15,7 @@ pub(crate) struct Task {
     pub(crate) columns: Vec<Column>,
 }
 
-/// What kind of contender a task is for.
+/// The kind of contender that a task applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Topic {
     /// Logs on a disk.
@@ -27,12 +27,12 @@ pub(crate) enum Topic {
 }
 
 impl Topic {
-    /// The columns that are no figures.
+    /// Returns the headings of the descriptive columns.
     pub(crate) fn facts(self) -> &'static [&'static str] {
         match self {
             Topic::Log => &["integrity check", "on return"],
             Topic::Memory => &["waits"],
-            Topic::Queue => &["an ack on return"],
+            Topic::Queue => &["ack on return"],
         }
     }
 }
@@ -40,27 +40,27 @@ impl Topic {
 pub(crate) struct Column {
     pub(crate) workload: char,
     pub(crate) title: &'static str,
-    /// The figure's name in what a cell measures.
+    /// The name of the measurement that this column shows.
     pub(crate) figure: &'static str,
     pub(crate) unit: Unit,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unit {
-    /// Records a second: more is better.
+    /// Records per second; higher is better.
     Rate,
-    /// Seconds: less is better.
+    /// Seconds; lower is better.
     Time,
 }
 
-/// How much is done in each cell.
+/// The duration and data volume of each cell.
 pub(crate) struct Scale {
     pub(crate) run_ms: u64,
-    /// Bytes of records that an append cell writes at most.
+    /// Maximum number of record bytes that an append cell writes.
     append_bytes_max: u64,
     /// Bytes of records that are written for C and D.
     pub(crate) fill_bytes: u64,
-    /// Length of a cell in memory.
+    /// Duration of an in-memory cell.
     pub(crate) memory_ms: u64,
 }
 
@@ -71,17 +71,17 @@ impl Scale {
         Scale { run_ms: 500, append_bytes_max: 1 << 30, fill_bytes: 128 << 20, memory_ms: 300 };
 }
 
-/// A to E are logs; F to N are planned in `memory::plan`, O in `queue::plan`.
+/// The letters of all workloads. A to E are defined in this module, F to N in `memory::plan`, and O in `queue::plan`.
 pub(crate) const WORKLOADS: &str = "ABCDEFGHIJKLMNO";
 
-/// Records a second that the producer of E appends: far from every peer's limit.
+/// Send rate of workload E, in records per second. It is well below every peer's maximum.
 const TAIL_PER_SECOND: u64 = 20_000;
 
 const SMALL: usize = 100;
 const LARGE: usize = 1024;
 const BATCH: usize = 100;
 
-/// The tasks that fill at least one column of the wanted workloads.
+/// Returns the tasks that have at least one column in the `wanted` workloads.
 pub(crate) fn tasks(scale: &Scale, wanted: &BTreeSet<char>) -> Vec<Task> {
     let mut tasks = Vec::new();
     for record_bytes in [SMALL, LARGE] {
@@ -167,7 +167,7 @@ mod tests {
     #[test]
     fn only_the_wanted_columns_are_planned() {
         let planned = tasks(&Scale::QUICK, &BTreeSet::from(['D']));
-        assert_eq!(planned.len(), 2, "one task for each record size");
-        assert!(planned.iter().all(|task| task.columns.len() == 1), "C is not asked for");
+        assert_eq!(planned.len(), 2, "expected one task per record size");
+        assert!(planned.iter().all(|task| task.columns.len() == 1), "column C was planned but not requested");
     }
 }

@@ -1,4 +1,4 @@
-//! The tables, as Markdown.
+//! Formats the results as Markdown tables.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -10,20 +10,20 @@ use crate::plan::{Column, Task, Topic, Unit};
 use crate::run::{Outcome, Spread};
 use crate::versions;
 
-/// What was run, when and where.
+/// Returns the report header: command, date, machine and file system.
 pub(crate) fn head(command: &str, dir: &Path) -> String {
     format!(
         "# Headwater and its peers\n\n\
          - command: `{command}`\n- date: {}\n- machine: {}\n- file system: {}\n\n\
-         A figure is the median of the rounds, with the least and the most. The last number says how many times as \
-         fast Headwater is: above 1 it wins, below 1 the peer does.\n",
+         Each result is the median of the rounds, with the minimum and maximum. × is Headwater's speed relative to the \
+         peer: above 1, Headwater is faster.\n",
         machine::date(),
         machine::summary(),
         machine::file_system(dir)
     )
 }
 
-/// One row of a table: who, whether it fits the task, and how it did.
+/// One contender's row in a table.
 struct Row<'a> {
     label: Label,
     fit: Fit,
@@ -40,13 +40,13 @@ fn rows<'a>(task: &Task, contenders: &[Box<dyn Contender>], outcomes: &'a [Outco
 }
 
 impl Row<'_> {
-    /// Whether its threads sleep when they have to wait.
+    /// Returns whether the contender parks its threads when they have to wait.
     fn parks(&self) -> bool {
         matches!(&self.fit, Fit::Fits { facts, .. } if facts.contains(&memory::PARKS))
     }
 }
 
-/// One table, with what must be known about its rows below it.
+/// Formats the table of one task, with its footnotes.
 pub(crate) fn table(task: &Task, contenders: &[Box<dyn Contender>], outcomes: &[Outcome]) -> String {
     let mut text = format!("\n## {}\n\n| peer | version |", task.title);
     for fact in task.topic.facts() {
@@ -107,7 +107,8 @@ pub(crate) fn table(task: &Task, contenders: &[Box<dyn Contender>], outcomes: &[
     text
 }
 
-/// One line a task in memory: the best peer, the best of those that park, and each of Headwater's rows against both.
+/// Formats the summary of the in-memory tasks. It compares each Headwater row with the fastest peer and with the
+/// fastest peer that parks.
 pub(crate) fn summary(done: &[(Task, Vec<Outcome>)], contenders: &[Box<dyn Contender>]) -> String {
     let mut lines = String::new();
     for (task, outcomes) in done.iter().filter(|(task, _)| task.topic == Topic::Memory) {
@@ -141,13 +142,13 @@ pub(crate) fn summary(done: &[(Task, Vec<Outcome>)], contenders: &[Box<dyn Conte
         return lines;
     }
     format!(
-        "\n## Memory: Headwater to the best peer\n\n\
-         The first × is to the best peer, the second to the best that parks when it has to wait, as Headwater does.\n\n\
+        "\n## Memory: Headwater and the fastest peer\n\n\
+         The first × compares with the fastest peer, the second with the fastest peer that parks, as Headwater does.\n\n\
          | work | best peer | best that parks | Headwater · × · × |\n|---|---|---|---|\n{lines}"
     )
 }
 
-/// The best of the rows that are wanted. A peer that lost values has not done the work.
+/// Returns the fastest row for which `is_wanted` is true. Rows that lost values are excluded.
 fn best(rows: &[Row<'_>], column: &Column, is_wanted: impl Fn(&Row<'_>) -> bool) -> Option<(&'static str, Spread)> {
     rows.iter()
         .filter(|row| is_wanted(row))
@@ -156,7 +157,7 @@ fn best(rows: &[Row<'_>], column: &Column, is_wanted: impl Fn(&Row<'_>) -> bool)
         .reduce(|best, next| if times_as_fast(next.1, best.1, column.unit) > 1.0 { next } else { best })
 }
 
-/// What the sources of the contenders that had a row say and no figure shows.
+/// Formats the caveats of every contender that appeared in a table.
 pub(crate) fn notes(done: &[(Task, Vec<Outcome>)], contenders: &[Box<dyn Contender>]) -> String {
     let mut text = "\n## Notes\n\n".to_owned();
     for contender in contenders {
@@ -190,7 +191,7 @@ fn show_value(value: f64, unit: Unit) -> String {
     }
 }
 
-/// The share of the values that a reader never saw.
+/// Formats the percentage of values that a reader missed, or returns an empty string if it missed none.
 fn show_lost(share: Spread) -> String {
     if share.max > 0.0 { format!(" · {:.1} % lost", share.median * 100.0) } else { String::new() }
 }
@@ -221,7 +222,7 @@ fn show_ratio(ratio: f64) -> String {
     three_digits(ratio)
 }
 
-/// More digits would claim more than a shared machine can measure.
+/// Formats a value with about three significant digits. Results on a shared machine are no more precise than that.
 fn three_digits(value: f64) -> String {
     let decimals = if value >= 100.0 {
         0
@@ -245,7 +246,7 @@ mod tests {
     use crate::run::{Outcome, Spread};
 
     #[test]
-    fn a_peer_that_lost_values_is_not_the_best() {
+    fn best_excludes_peers_that_lost_values() {
         let outcome = |rate: f64, lost: f64| {
             let figure = |value| Spread { median: value, min: value, max: value };
             Outcome::Measured(BTreeMap::from([(RATE.to_owned(), figure(rate)), (LOST.to_owned(), figure(lost))]))
@@ -265,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn above_one_headwater_wins_whatever_the_unit() {
+    fn ratio_above_one_means_faster_for_every_unit() {
         let (less, more) = (Spread { median: 2.0, min: 2.0, max: 2.0 }, Spread { median: 8.0, min: 8.0, max: 8.0 });
         assert_eq!(times_as_fast(more, less, Unit::Rate), 4.0, "more records a second is faster");
         assert_eq!(times_as_fast(less, more, Unit::Time), 4.0, "less time is faster");

@@ -1,4 +1,4 @@
-//! Runs cells in child processes, round by round, and keeps their figures.
+//! Runs cells in child processes for several rounds and collects the measurements.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -13,17 +13,17 @@ use crate::contender::{Contender, Fit};
 use crate::harness::Result;
 use crate::plan::{Task, Topic};
 
-/// Before each figure on a child's standard output; anything else there is the peer's chatter.
+/// Prefix of each measurement line on a child's standard output. Other lines come from the peer and are ignored.
 pub(crate) const FIGURE: &str = "figure";
 
 const SIGKILL: i32 = 9;
 
-/// How one peer did in a task that it fits.
+/// The result of one task for one contender.
 pub(crate) enum Outcome {
-    /// It was not asked: `Fit` says why.
+    /// The contender did not run the task. Its `Fit` gives the reason.
     NotRun,
     Failed(String),
-    /// The figures by name, one value a round.
+    /// The median, minimum and maximum of each measurement over all rounds, by name.
     Measured(BTreeMap<String, Spread>),
 }
 
@@ -45,21 +45,22 @@ pub(crate) struct Spread {
 
 impl Spread {
     fn of(mut values: Vec<f64>) -> Self {
-        assert!(!values.is_empty(), "a spread of no values");
+        assert!(!values.is_empty(), "cannot take the median of no values");
         values.sort_by(f64::total_cmp);
         Spread { median: values[values.len() / 2], min: values[0], max: values[values.len() - 1] }
     }
 }
 
-/// Where children run, and how often.
+/// The working directory and the number of rounds of a run.
 pub(crate) struct Runner {
-    /// Absolute; each cell gets a fresh directory in it.
+    /// Absolute path under which each round gets a fresh directory.
     pub(crate) dir: PathBuf,
     pub(crate) rounds: usize,
 }
 
 impl Runner {
-    /// Runs `task` for every peer. Rounds are the outer loop: a machine that slows down for a while slows all down.
+    /// Runs `task` for every contender. Rounds are the outer loop, so that a temporary slowdown of the machine affects
+    /// all contenders alike.
     pub(crate) fn measure(&self, task: &Task, contenders: &[Box<dyn Contender>]) -> Vec<Outcome> {
         let fits: Vec<Fit> = contenders.iter().map(|contender| contender.fit(task)).collect();
         let mut figures: Vec<BTreeMap<String, Vec<f64>>> = contenders.iter().map(|_| BTreeMap::new()).collect();
@@ -97,7 +98,7 @@ impl Runner {
             .collect()
     }
 
-    /// All cells of `task` for the contender `name`, one after the other in one fresh directory.
+    /// Runs all cells of `task` for the contender `name`, in sequence and in one fresh directory.
     fn round(&self, task: &Task, name: &str) -> Result<Vec<(String, f64)>> {
         let scratch = Scratch::new(&self.dir, task.topic)?;
         let mut figures = Vec::new();
@@ -108,12 +109,12 @@ impl Runner {
     }
 }
 
-/// A child that takes longer has failed.
+/// Returns the time after which a child process is killed and counted as failed.
 fn patience(topic: Topic) -> Duration {
     match topic {
-        // The slowest cell that is not stuck fills a gigabyte in a few minutes.
+        // The slowest healthy cell needs a few minutes to write a gigabyte.
         Topic::Log | Topic::Queue => Duration::from_secs(600),
-        // A second of work, and what is in flight at its end; the rest is a deadlock or a lost wake-up.
+        // A cell runs for one second and then drains. Much longer means a deadlock or a lost wake-up.
         Topic::Memory => Duration::from_secs(20),
     }
 }
@@ -125,8 +126,8 @@ fn child(cell: &Cell, name: &str, scratch: &Scratch, patience: Duration) -> Resu
     let mut child = Command::new(std::env::current_exe()?)
         .args(["--cell", &cell.to_string(), "--peers", name, "--dir"])
         .arg(&log_dir)
-        // An empty environment but for walrus-rust: it is configured so, and looks there for `WALRUS_QUIET`
-        // several times a record, which would cost it more in a long environment.
+        // Pass only the variables that configure walrus-rust. It looks up `WALRUS_QUIET` several times per record, so a
+        // large environment would slow it down.
         .env_clear()
         .env("WALRUS_QUIET", "1")
         .env("WALRUS_DATA_DIR", &log_dir)
@@ -142,7 +143,7 @@ fn child(cell: &Cell, name: &str, scratch: &Scratch, patience: Duration) -> Resu
         if Instant::now() > deadline {
             child.kill()?;
             child.wait()?;
-            return Err(format!("no end after {} s", patience.as_secs()).into());
+            return Err(format!("timed out after {} s", patience.as_secs()).into());
         }
         thread::sleep(Duration::from_millis(10));
     };
@@ -154,7 +155,7 @@ fn child(cell: &Cell, name: &str, scratch: &Scratch, patience: Duration) -> Resu
     parse_figures(&fs::read_to_string(&stdout)?)
 }
 
-/// Filling ends with the process's death.
+/// Returns whether the child exited as expected: by SIGKILL for `Fill`, and successfully for any other cell.
 fn ended_well(cell: &Cell, status: ExitStatus) -> bool {
     match cell {
         Cell::Fill { .. } => status.signal() == Some(SIGKILL),
@@ -172,7 +173,8 @@ fn parse_figures(stdout: &str) -> Result<Vec<(String, f64)>> {
     Ok(figures)
 }
 
-/// A directory for one round; gone afterwards, with the disk at rest.
+/// The directory of one round. Dropping it removes the directory and, except for in-memory tasks, syncs the file
+/// systems.
 struct Scratch {
     path: PathBuf,
     topic: Topic,
@@ -188,8 +190,8 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // Best effort: what stays behind costs space, not truth. The sync keeps the next peer from paying for this
-        // one's deletions and journal.
+        // Removal is best effort, since leftover files only waste space. The sync keeps this peer's deletions and file
+        // system journal writes out of the next peer's time.
         if let Err(error) = fs::remove_dir_all(&self.path) {
             eprintln!("cannot remove {}: {error}", self.path.display());
         }
@@ -204,13 +206,13 @@ mod tests {
     use super::{Spread, parse_figures};
 
     #[test]
-    fn figures_are_found_among_the_peers_chatter() {
+    fn parse_figures_ignores_other_output_lines() {
         let figures = parse_figures("[walrus] new\nfigure rate 12.5\nblock 7 sealed\n").expect("one figure");
         assert_eq!(figures, [("rate".to_owned(), 12.5)]);
     }
 
     #[test]
-    fn a_spread_knows_its_middle_and_its_ends() {
+    fn spread_has_median_minimum_and_maximum() {
         let spread = Spread::of(vec![3.0, 1.0, 10.0]);
         assert_eq!((spread.min, spread.median, spread.max), (1.0, 3.0, 10.0));
     }

@@ -1,11 +1,12 @@
-//! Which versions the figures belong to.
+//! Looks up the peers' versions in `Cargo.lock`.
 
 /// The lock file that this program was built with.
 const LOCK: &str = include_str!("../Cargo.lock");
 
-/// The version of a package that this program itself depends on.
+/// Returns the locked version of a direct dependency, or `?` if it is not found.
 pub(crate) fn locked_version(package: &str) -> &'static str {
-    // Where two versions are locked, because a peer depends on another peer, our own entry says which is ours.
+    // A package is locked in two versions if one peer depends on another. This crate's own entry then names the version
+    // that it uses.
     let own = entry(env!("CARGO_PKG_NAME")).unwrap_or_default();
     let ambiguous = format!("\"{package} ");
     let version = own.lines().find_map(|line| line.trim().strip_prefix(&ambiguous)?.strip_suffix("\","));
@@ -14,7 +15,7 @@ pub(crate) fn locked_version(package: &str) -> &'static str {
         .unwrap_or("?")
 }
 
-/// The first entry of a package in the lock file.
+/// Returns the first entry for a package in the lock file.
 fn entry(package: &str) -> Option<&'static str> {
     let name = format!("name = \"{package}\"");
     LOCK.split("[[package]]").find(|entry| entry.lines().any(|line| line == name))
@@ -27,6 +28,6 @@ mod tests {
     #[test]
     fn versions_come_from_the_lock_file() {
         assert_eq!(locked_version("commitlog"), "0.2.0");
-        assert_eq!(locked_version("flume"), "0.12.0", "not the one that a peer depends on");
+        assert_eq!(locked_version("flume"), "0.12.0", "expected the direct dependency's version");
     }
 }

@@ -1,10 +1,10 @@
-//! Callers that each do one thing after the other, and how long it took them.
+//! Closed-loop load generator: each caller thread sends one request at a time and records its latency.
 
 use std::time::{Duration, Instant};
 
 use crate::Result;
 
-/// What some callers got done.
+/// The call count, duration and latency percentiles of one run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rate {
     pub(crate) count: usize,
@@ -19,7 +19,7 @@ impl Rate {
     }
 }
 
-/// What callers send: each one message at a time, of `records` values.
+/// The load of one run: `callers` threads each send one message at a time, made of `records` values of `bytes` bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Load {
     pub(crate) callers: usize,
@@ -29,7 +29,8 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    /// Where a caller sends, call by call. Few callers go round: who leads a single partition is chance.
+    /// Returns a generator of the partitions that a caller sends to. Callers rotate over the partitions, so that the
+    /// result does not depend on which node happens to lead one of them.
     pub(crate) fn turns(self, caller: usize, partitions: usize) -> impl FnMut() -> usize {
         let mut next = caller;
         move || {
@@ -39,7 +40,7 @@ impl Load {
     }
 }
 
-/// Has each of `callers` call as often as it can for a while. `caller` makes one.
+/// Runs `callers` threads that each repeat a call until `time` has elapsed. `caller` creates the call for each thread.
 pub(crate) fn call<C: FnMut() -> Result<()> + Send>(
     callers: usize,
     time: Duration,

@@ -1,4 +1,4 @@
-//! Headwater: this program once more for each node, told what to do over its standard input.
+//! The Headwater cluster. Each node is a child process of this program, controlled through its standard input.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
@@ -11,12 +11,12 @@ use headwater::{Acks, Broker, Record, ShardStatus, Topic};
 use crate::Result;
 use crate::callers::{Load, Rate, call};
 
-/// The word that makes this program a node.
+/// The first argument that makes this program run as a node.
 pub(crate) const NODE: &str = "node";
 const TOPIC: &str = "load";
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Three nodes.
+/// A cluster of three node processes.
 pub(crate) struct Cluster {
     nodes: Vec<Node>,
     addresses: Vec<String>,
@@ -46,8 +46,8 @@ impl Node {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
-        let input = child.stdin.take().ok_or("no input")?;
-        let output = BufReader::new(child.stdout.take().ok_or("no output")?);
+        let input = child.stdin.take().ok_or("cannot open the node's standard input")?;
+        let output = BufReader::new(child.stdout.take().ok_or("cannot open the node's standard output")?);
         Ok(Self { child, input, output })
     }
 
@@ -87,9 +87,10 @@ impl Cluster {
         Ok(Rate { count: count as usize, time, p50, p99 })
     }
 
-    /// Kills who leads a partition, and says how long a caller on another node waited.
+    /// Kills the leader of a partition and restarts it. Returns the longest time that a producer on another node waited
+    /// for an ack.
     pub(crate) fn kill_leader(&mut self) -> Result<Duration> {
-        let [partition, leader] = self.nodes[0].ask("foreign")?[..] else { return Err("nobody else leads".into()) };
+        let [partition, leader] = self.nodes[0].ask("foreign")?[..] else { return Err("no remote leader found".into()) };
         let at = leader as usize - 1;
         writeln!(self.nodes[0].input, "gap {partition}")?;
         std::thread::sleep(Duration::from_millis(500));
@@ -102,7 +103,8 @@ impl Cluster {
         Ok(gap)
     }
 
-    /// Has a node lose its disk, and tells how fast it gets everything back, and what that costs the others.
+    /// Restarts a node with an empty directory. Returns a description of how fast it catches up and how that affects
+    /// producers on another node.
     pub(crate) fn catch_up(&mut self) -> Result<String> {
         let callers = Load { callers: 16, records: 1, bytes: 1024, time: Duration::from_secs(3) };
         let mut bytes = 0;
@@ -114,15 +116,15 @@ impl Cluster {
         let _ = self.nodes[2].child.kill();
         let _ = self.nodes[2].child.wait();
         std::fs::remove_dir_all(self.dir.join("n2"))?;
-        // Until others lead: that is measured elsewhere.
+        // Let the failover finish before the measurement. `kill_leader` measures failover separately.
         self.load(callers)?;
         self.nodes[2] = Node::start(&self.dir, 2, &self.addresses, self.shards)?;
         writeln!(self.nodes[2].input, "vote")?;
         let beside = self.load(callers)?;
-        let [millis] = self.nodes[2].answer()?[..] else { return Err("it did not say how long it took".into()) };
+        let [millis] = self.nodes[2].answer()?[..] else { return Err("the node reported no catch-up time".into()) };
         Ok(format!(
-            "It had {} MB and its votes {millis} ms after its start: {} MB/s. In its first 3 s 16 callers on another node sent \
-             {:.0}/s with a p99 of {:.1?}; before, {:.0}/s with {:.1?}.",
+            "The node copied {} MB and became a voter {millis} ms after it started: {} MB/s. During its first 3 s, 16 \
+             callers on another node sent {:.0}/s with a p99 of {:.1?}, compared with {:.0}/s and {:.1?} before.",
             bytes / 1_000_000,
             bytes as u64 / 1000 / millis,
             beside.per_second(),
@@ -132,7 +134,7 @@ impl Cluster {
         ))
     }
 
-    /// The share of a core that a node takes while nobody asks for anything.
+    /// Returns the mean CPU usage of an idle node, as a percentage of one core.
     pub(crate) fn idle(&mut self, time: Duration) -> Result<f64> {
         let ticks = |node: &Node| -> Result<f64> {
             let stat = std::fs::read_to_string(format!("/proc/{}/stat", node.child.id()))?;
@@ -148,7 +150,7 @@ impl Cluster {
     }
 }
 
-/// The same load on each of some brokers that know nothing of each other, at once; what the first got done.
+/// Runs the same load concurrently on several standalone brokers, and returns the rate of the first.
 pub(crate) fn apart(dir: &Path, brokers: usize, partitions: usize, load: Load) -> Result<Rate> {
     let dir = &dir.join("apart");
     std::fs::create_dir_all(dir)?;
@@ -162,7 +164,7 @@ pub(crate) fn apart(dir: &Path, brokers: usize, partitions: usize, load: Load) -
         (1..brokers).for_each(|at| drop(scope.spawn(move || one(at))));
         one(0)
     });
-    // A thread that prepares segments may be at its last one.
+    // Removal can fail if a background thread is still preallocating a segment.
     let _ = std::fs::remove_dir_all(dir);
     rate
 }
@@ -180,7 +182,7 @@ fn send(topic: &Topic, acks: Acks, load: Load) -> Result<Rate> {
     })
 }
 
-/// Waits until something is so of each shard, and says how many milliseconds that took.
+/// Waits until `is_so` holds for every shard, and returns the elapsed milliseconds.
 fn until(broker: &Broker, is_so: impl Fn(u64, &ShardStatus) -> bool) -> Result<Vec<u64>> {
     let since = Instant::now();
     while since.elapsed() < PATIENCE {
@@ -190,12 +192,13 @@ fn until(broker: &Broker, is_so: impl Fn(u64, &ShardStatus) -> bool) -> Result<V
         }
         std::thread::sleep(Duration::from_millis(20));
     }
-    Err(format!("the cluster is still {:?}", broker.cluster()?.status()).into())
+    Err(format!("timed out waiting for the cluster; status: {:?}", broker.cluster()?.status()).into())
 }
 
-/// A node: `NAME ADDRESS SEEDS DIR SHARDS`. Each line of the input is a task, and has one line of numbers as its answer.
+/// Runs a node with the arguments `NAME ADDRESS SEEDS DIR SHARDS`. Each input line is a command, and the node replies
+/// with one line of numbers.
 pub(crate) fn node(words: &[String]) -> Result<()> {
-    let [name, address, seeds, dir, shards] = words else { return Err("a node needs five words".into()) };
+    let [name, address, seeds, dir, shards] = words else { return Err("usage: node NAME ADDRESS SEEDS DIR SHARDS".into()) };
     let seeds: Vec<&str> = seeds.split(',').collect();
     let cluster = headwater::Cluster::new(name, address)
         .seeds(seeds.clone())
@@ -244,7 +247,7 @@ fn task(broker: &Broker, line: &str) -> Result<Vec<u64>> {
                     Some(vec![partition.into(), leader])
                 })
                 .collect();
-            leaders.into_iter().next().ok_or("this node leads everything")?
+            leaders.into_iter().next().ok_or("this node leads every partition")?
         }
         ["gap", partition] => {
             let (mut producer, partition) = (topic()?.producer()?, partition.parse()?);

@@ -1,4 +1,5 @@
-//! JetStream with three replicas: three servers, and callers that publish a message and wait for its ack.
+//! The JetStream cluster: three servers with three replicas per stream, and clients that wait for the ack of each
+//! message.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -10,14 +11,14 @@ use crate::Result;
 use crate::callers::{Load, Rate, call};
 
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long an answer may take while there may be no leader.
+/// Response timeout during startup, when there may be no leader yet.
 const LEADERLESS: Duration = Duration::from_secs(3);
 
-/// Three servers.
+/// A cluster of three nats-server processes.
 pub(crate) struct Cluster {
     servers: Vec<Child>,
     ports: Vec<u16>,
-    /// As many as Headwater has partitions.
+    /// Number of streams, equal to the number of Headwater partitions.
     streams: usize,
 }
 
@@ -31,7 +32,7 @@ impl Drop for Cluster {
 }
 
 impl Cluster {
-    /// `sync` is the servers' `sync_interval`.
+    /// Starts three servers with `sync` as their `sync_interval`, and creates the streams.
     pub(crate) fn start(program: &Path, dir: &Path, sync: &str, streams: usize) -> Result<Self> {
         let dir = dir.join("jetstream");
         let _ = std::fs::remove_dir_all(&dir);
@@ -71,7 +72,7 @@ impl Cluster {
     }
 
     fn create_streams(&self) -> Result<()> {
-        // What comes before the servers, or a stream's, have a leader gets no answer, and is sent again.
+        // A request gets no response until the cluster and the stream have a leader. `start` retries after the timeout.
         let mut link = Link::new(self.ports[0])?;
         link.stream.get_ref().set_read_timeout(Some(LEADERLESS))?;
         for at in 0..self.streams {
@@ -92,7 +93,7 @@ impl Cluster {
     }
 }
 
-/// One connection.
+/// A connection to a NATS server.
 struct Link {
     stream: BufReader<TcpStream>,
     line: Vec<u8>,
@@ -104,7 +105,7 @@ impl Link {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(PATIENCE))?;
         let mut link = Self { stream: BufReader::new(stream), line: Vec::new() };
-        // An inbox of its own: all answers of the server go to whoever listens there.
+        // Each connection needs a unique inbox, because the server sends a reply to every subscriber of the inbox.
         let inbox = format!("_INBOX.{}", link.stream.get_ref().local_addr()?.port());
         let hello = format!("CONNECT {{\"verbose\":false,\"pedantic\":false}}\r\nSUB {inbox} 1\r\nPING\r\n");
         link.stream.get_mut().write_all(hello.as_bytes())?;
@@ -122,7 +123,7 @@ impl Link {
         }
     }
 
-    /// Publishes, and waits for the answer.
+    /// Publishes a message and waits for the reply.
     fn ask(&mut self, subject: &str, body: &[u8]) -> Result<()> {
         let inbox = format!("_INBOX.{}", self.stream.get_ref().local_addr()?.port());
         let mut message = format!("PUB {subject} {inbox} {}\r\n", body.len()).into_bytes();

@@ -1,20 +1,20 @@
-//! Three processes on loopback that keep the same records, each of them synced: Headwater as a library in all three, and
-//! JetStream with three replicas, measured one after the other in one run.
+//! Compares replicated writes on three loopback processes: Headwater embedded in each process, and JetStream with three
+//! replicas. The systems run one after the other.
 //!
-//! - *Callers* send one record each and wait until most nodes have it on the disk. Headwater's are threads of one of the
-//!   three processes, which is how it is meant to be used; JetStream's are connections to one of its servers.
-//! - *Batches* are 1,000 records of 1 KiB sent at once; JetStream has no batches that are synced, so it gets messages of
-//!   the same size.
-//! - JetStream syncs every two minutes unless told otherwise; both ways are shown. Only `sync_interval: always` is the
-//!   same promise.
-//! - In each *round* every system starts on an empty directory, and runs alone. Medians are shown, with the lowest and
-//!   the highest.
-//! - *Fail-over*: the process that leads is killed; how long a caller on another node waits for its next ack.
+//! - Each *caller* sends one record and waits until a quorum has fsynced it. Headwater's callers are threads in one of
+//!   the nodes, which is the intended use. JetStream's callers are connections to one server.
+//! - A *batch* is 1,000 records of 1 KiB. JetStream has no fsynced batches, so it gets one message of the same total
+//!   size.
+//! - By default JetStream fsyncs every two minutes. Only `sync_interval: always` gives the same guarantee as Headwater.
+//!   Both settings are measured.
+//! - In each *round*, every system starts with an empty directory and runs alone. The tables show the median, minimum
+//!   and maximum.
+//! - *Failover* kills a partition's leader and measures how long a caller on another node waits for its next ack.
 //!
-//! `cargo run --release -- [--only callers,fail-over,join,shards] [--seconds N] [--rounds N] [--partitions N] [--kills N]
-//! [--dir DIR] [--nats PROGRAM]`
+//! `cargo run --release -- [--only callers,fail-over,join,shards] [--seconds N] [--rounds N] [--partitions N] [--kills
+//! N] [--dir DIR] [--nats PROGRAM]`
 //!
-//! JetStream syncs each message since nats-server 2.10; `../README.md` says where one comes from.
+//! `sync_interval: always` needs nats-server 2.10 or later; see `benches/compare/README.md`.
 
 #[path = "../../src/machine.rs"]
 mod machine;
@@ -31,14 +31,14 @@ use crate::callers::{Load, Rate};
 
 pub(crate) type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// How many callers, how many records each sends at once, and how large they are.
+/// The loads to measure, as (callers, records per send, bytes per record).
 const CELLS: [(usize, usize, usize); 7] =
     [(1, 1, 100), (16, 1, 100), (256, 1, 100), (1, 1, 1024), (16, 1, 1024), (256, 1, 1024), (4, 1000, 1024)];
-/// What three founders have unless told otherwise.
+/// The default shard count of a cluster bootstrapped with three nodes.
 const SHARDS_DEFAULT: u32 = 3;
 const SHARDS: [u32; 4] = [1, 2, 4, 8];
 
-/// What can be measured by itself.
+/// The measurements that `--only` can select.
 const PARTS: [&str; 4] = ["callers", "fail-over", "join", "shards"];
 
 struct Options {
@@ -46,7 +46,7 @@ struct Options {
     time: Duration,
     kills: usize,
     rounds: usize,
-    /// And as many streams of JetStream's.
+    /// Number of Headwater partitions, and of JetStream streams.
     partitions: usize,
     dir: PathBuf,
     nats: PathBuf,
@@ -84,7 +84,7 @@ fn options(words: &[String]) -> Result<Options> {
             "--only" => {
                 options.parts = value.split(',').map(Into::into).collect();
                 if let Some(strange) = options.parts.iter().find(|part| !PARTS.contains(&part.as_str())) {
-                    return Err(format!("{strange} is none of {}", PARTS.join(", ")).into());
+                    return Err(format!("unknown measurement {strange}; choose from {}", PARTS.join(", ")).into());
                 }
             }
             "--seconds" => options.time = Duration::from_secs(value.parse()?),
@@ -121,12 +121,12 @@ fn compare(options: &Options) -> Result<()> {
         fail_over(&mut start()?, options.kills)?;
     }
     if does("join") {
-        println!("\n## A node that begins anew\n\n{}", start()?.catch_up()?);
+        println!("\n## Catch-up of an empty node\n\n{}", start()?.catch_up()?);
     }
     if does("shards") { shards(options, &dir) } else { Ok(()) }
 }
 
-/// What a system got done under one load, round by round.
+/// One system's results under one load, one per round, sorted by rate.
 #[derive(Default)]
 struct Rounds(Vec<Rate>);
 
@@ -160,7 +160,7 @@ fn callers(options: &Options, dir: &Path) -> Result<()> {
     let [mut ours, mut synced, mut lazy]: [[Rounds; CELLS.len()]; 3] = Default::default();
     let (batches, mut apart) = (CELLS.len() - 1, [1, 3].map(|brokers| (brokers, Rounds::default())));
     let measure = |rounds: &mut [Rounds], run: &mut dyn FnMut(Load) -> Result<Rate>| {
-        // What the last one left unsynced is not this one's to write.
+        // Flush the previous system's dirty pages, so that this system does not pay for them.
         rustix::fs::sync();
         rounds.iter_mut().zip(loads).try_for_each(|(rounds, load)| run(load).map(|rate| rounds.add(rate)))
     };
@@ -170,7 +170,7 @@ fn callers(options: &Options, dir: &Path) -> Result<()> {
         for (rounds, sync) in [(&mut synced, "always"), (&mut lazy, "2m")] {
             let cluster = jetstream::Cluster::start(&options.nats, dir, sync, options.partitions);
             let cluster =
-                cluster.map_err(|error| format!("{}: {error}; --nats says where it is", options.nats.display()))?;
+                cluster.map_err(|error| format!("{}: {error}; pass its path with --nats", options.nats.display()))?;
             measure(rounds, &mut |load| cluster.load(load))?;
         }
         for (brokers, rounds) in &mut apart {
@@ -178,9 +178,9 @@ fn callers(options: &Options, dir: &Path) -> Result<()> {
             rounds.add(headwater::apart(dir, *brokers, options.partitions, loads[batches])?);
         }
     }
-    println!("\n## Sends a second, acked when most nodes have them\n");
+    println!("\n## Sends per second, acked by a quorum\n");
     println!(
-        "| callers | each sends | Headwater | p50, p99 | JetStream, synced | p50, p99 | × | JetStream, as it comes | × |"
+        "| callers | each sends | Headwater | p50, p99 | JetStream, synced | p50, p99 | × | JetStream, default | × |"
     );
     println!("|--:|--:|--:|--:|--:|--:|--:|--:|--:|");
     for (at, Load { callers, records, bytes, .. }) in loads.into_iter().enumerate() {
@@ -189,8 +189,8 @@ fn callers(options: &Options, dir: &Path) -> Result<()> {
         print!("| {} | {} | {:.1} ", synced.rate(), synced.latency(), ours.times(synced));
         println!("| {} | {:.1} |", lazy.rate(), ours.times(lazy));
     }
-    println!("\n## The same batches without a cluster, synced\n");
-    println!("| brokers on this disk | sends a second, each | the cluster, × |\n|--:|--:|--:|");
+    println!("\n## Synced batches on standalone brokers\n");
+    println!("| brokers on this disk | sends per second, each | the cluster, × |\n|--:|--:|--:|");
     for (brokers, rounds) in apart {
         println!("| {brokers} | {} | {:.2} |", rounds.rate(), ours[batches].times(&rounds));
     }

@@ -1,8 +1,8 @@
-//! A NATS client that is nearly free, as `kafka.rs` is one for Kafka: it publishes to streams of JetStream without
-//! waiting for each ack, and reads them through consumers that need no acks.
+//! A low-overhead NATS client, the counterpart of `kafka.rs`. It pipelines publishes to JetStream streams, and reads
+//! them through consumers that need no acks.
 //!
-//! One stream stands for one partition. A stream acks each message by itself; since 2.14 there is also *fast ingest*,
-//! where one ack stands for many.
+//! One stream corresponds to one Kafka partition. A stream normally acks each message. Since version 2.14, *fast
+//! ingest* can ack many messages at once.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -12,12 +12,12 @@ use crate::Result;
 use crate::kafka::pattern;
 use crate::meter::{Meter, Stopwatch, Window};
 
-/// Messages without an ack; more are no faster, and come back in bursts.
+/// Maximum number of unacked messages. A higher limit is no faster and makes the acks arrive in bursts.
 const IN_FLIGHT: u64 = 2000;
-/// What is written at a time.
+/// Bytes per socket write.
 const CHUNK_BYTES: usize = 64 << 10;
-/// For how many messages one ack is asked for in fast ingest, and how many such acks may be missing: the most that the
-/// protocol's text allows. The server begins with fewer.
+/// Requested number of messages per ack in fast ingest; the server starts with fewer. `ACKS_MISSING` such acks may be
+/// outstanding, the most that the protocol specification allows.
 const FLOW: u64 = 1_000;
 const ACKS_MISSING: u64 = 3;
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -29,7 +29,7 @@ pub(crate) enum Publishing {
     FastIngest,
 }
 
-/// One connection.
+/// A connection to a NATS server.
 pub(crate) struct Link {
     stream: BufReader<TcpStream>,
     subscriptions: u32,
@@ -37,9 +37,9 @@ pub(crate) struct Link {
     body: Vec<u8>,
 }
 
-/// A message that has come, without its body.
+/// The metadata of a received message.
 struct Head {
-    /// Where an answer is expected, of those that the server itself sends while it delivers others.
+    /// The reply subject. Only parsed for messages with headers, which are the server's control messages.
     reply: Option<String>,
     has_headers: bool,
 }
@@ -71,7 +71,7 @@ impl Link {
         }
     }
 
-    /// Waits for the next message; its body is in `self.body`.
+    /// Waits for the next message and stores its body in `self.body`.
     fn receive(&mut self) -> Result<Head> {
         loop {
             let line = self.read_line()?;
@@ -100,31 +100,31 @@ impl Link {
         self.send(format!("SUB {subject} {}\r\n", self.subscriptions).as_bytes())
     }
 
-    /// Asks the server itself, over a subscription to `inbox`.
+    /// Sends a JetStream API request and checks the reply. The connection must be subscribed to `inbox`.
     fn ask(&mut self, inbox: &str, subject: &str, body: &str) -> Result<()> {
         self.send(format!("PUB {subject} {inbox} {}\r\n{body}\r\n", body.len()).as_bytes())?;
         self.receive()?;
         self.check()
     }
 
-    /// An error if the last message tells of one.
+    /// Returns an error if the last received message reports one.
     fn check(&self) -> Result<()> {
         if self.body.windows(7).any(|part| part == b"\"error\"") || self.body.starts_with(b"NATS/1.0 503") {
-            return Err(format!("JetStream answers {}", String::from_utf8_lossy(&self.body)).into());
+            return Err(format!("JetStream returned an error: {}", String::from_utf8_lossy(&self.body)).into());
         }
         Ok(())
     }
 
-    /// A number in the last message, which is JSON.
+    /// Returns the numeric field `name` of the last received message, which must be JSON.
     fn number(&self, name: &str) -> Result<u64> {
         let text = std::str::from_utf8(&self.body)?;
-        let missing = || format!("there is no {name} in {text}");
+        let missing = || format!("no numeric field {name} in {text}");
         let (_, rest) = text.split_once(&format!("\"{name}\":")).ok_or_else(missing)?;
         let digits = rest.trim_start().split(|char: char| !char.is_ascii_digit()).next().unwrap_or_default();
         digits.parse().map_err(|_| missing().into())
     }
 
-    /// Makes a stream on disk for each partition.
+    /// Creates `count` file-backed streams, one per partition.
     pub(crate) fn create_streams(&mut self, count: usize, publishing: Publishing) -> Result<()> {
         let inbox = "_INBOX.create";
         self.subscribe(inbox)?;
@@ -140,7 +140,7 @@ impl Link {
     }
 }
 
-/// Publishes until the time is up, or `limit` messages are there; how many there are then.
+/// Publishes until the time is up or `limit` messages are acked. Returns the number of messages in the stream.
 pub(crate) fn produce(
     address: SocketAddr,
     stream: usize,
@@ -168,7 +168,7 @@ fn produce_acked(link: &mut Link, stream: usize, value: usize, meter: &mut Meter
             link.send(&chunk)?;
             sent += in_chunk;
         }
-        // As many as have come anyway, and one at least.
+        // Wait for one ack, then read any others that are already buffered.
         let before = acked;
         while acked == before || acked < sent && !link.stream.buffer().is_empty() {
             link.receive()?;
@@ -178,7 +178,7 @@ fn produce_acked(link: &mut Link, stream: usize, value: usize, meter: &mut Meter
         is_on &= meter.add(acked - before) && acked < limit;
     }
     let last = link.number("seq")?;
-    if last == acked { Ok(acked) } else { Err(format!("{last} messages are there after {acked} acks").into()) }
+    if last == acked { Ok(acked) } else { Err(format!("the stream has {last} messages after {acked} acks").into()) }
 }
 
 fn produce_fast(link: &mut Link, stream: usize, value: usize, meter: &mut Meter, limit: u64) -> Result<u64> {
@@ -187,7 +187,7 @@ fn produce_fast(link: &mut Link, stream: usize, value: usize, meter: &mut Meter,
     let value = pattern(value);
     let mut chunk = Vec::with_capacity(2 * CHUNK_BYTES);
     let (mut sent, mut acked, mut flow, mut is_on) = (0, 0, 1, true);
-    // Nothing may follow the first before that has its answer.
+    // The server must reply to the first message before any other is sent.
     let mut is_begun = false;
     loop {
         while is_on && (sent == 0 || is_begun && sent + 1 < acked + flow * ACKS_MISSING) {
@@ -202,7 +202,7 @@ fn produce_fast(link: &mut Link, stream: usize, value: usize, meter: &mut Meter,
         let is_full = chunk.len() >= CHUNK_BYTES;
         chunk.clear();
         if !is_on {
-            // The end of the batch, which is no message of its own.
+            // Send the end-of-batch marker, which is not stored as a message.
             let reply = format!("{inbox}.{FLOW}.fail.{}.3.$FI", sent + 1);
             link.send(&message(stream, &reply, b""))?;
             loop {
@@ -213,7 +213,7 @@ fn produce_fast(link: &mut Link, stream: usize, value: usize, meter: &mut Meter,
                 }
             }
             let last = link.number("seq")?;
-            return if last == sent { Ok(sent) } else { Err(format!("{last} messages are there of {sent}").into()) };
+            return if last == sent { Ok(sent) } else { Err(format!("stored {last} of {sent} messages").into()) };
         }
         if is_full && link.stream.buffer().is_empty() && sent + 1 < acked + flow * ACKS_MISSING {
             continue;
@@ -234,15 +234,15 @@ fn message(stream: usize, reply: &str, value: &[u8]) -> Vec<u8> {
 }
 
 fn put_message(bytes: &mut Vec<u8>, stream: usize, reply: &std::fmt::Arguments<'_>, value: &[u8]) {
-    write!(bytes, "PUB s.{stream} {reply} {}\r\n", value.len()).expect("memory takes all that is written");
+    write!(bytes, "PUB s.{stream} {reply} {}\r\n", value.len()).expect("writing to a Vec cannot fail");
     bytes.extend(value);
     bytes.extend(b"\r\n");
 }
 
-/// Reads a stream of `end` messages from its start, again and again until the time is up.
+/// Repeatedly reads a stream of `end` messages from its start until the time is up.
 pub(crate) fn consume(address: SocketAddr, stream: usize, end: u64, meter: &mut Meter) -> Result<()> {
     loop {
-        // Each time over a connection of its own: then nothing of the last time comes late.
+        // Use a new connection for each pass, so that no late message from the previous pass can arrive.
         let mut link = Link::new(address)?;
         let (inbox, deliver) = (format!("_INBOX.{stream}"), format!("_DELIVER.{stream}"));
         link.subscribe(&inbox)?;
@@ -259,7 +259,7 @@ pub(crate) fn consume(address: SocketAddr, stream: usize, end: u64, meter: &mut 
             if !head.has_headers {
                 seen += 1;
             } else if let Some(reply) = head.reply {
-                // It wants to know whether we keep up.
+                // Reply to the server's flow-control request.
                 link.send(format!("PUB {reply} 0\r\n\r\n").as_bytes())?;
             }
             if seen - noted == 100 || seen == end {
@@ -272,7 +272,7 @@ pub(crate) fn consume(address: SocketAddr, stream: usize, end: u64, meter: &mut 
     }
 }
 
-/// Publishes one message after the other, each when the one before has its ack.
+/// Publishes one message at a time, waiting for each ack, and returns the latencies.
 pub(crate) fn produce_singly(address: SocketAddr, value: usize, window: Window) -> Result<Stopwatch> {
     let mut link = Link::new(address)?;
     link.subscribe("_INBOX.0")?;

@@ -1,5 +1,5 @@
-//! A Kafka client that is nearly free: it makes its batch once and sends it again and again, several requests at a
-//! time, and of what it fetches it reads the batches' heads. So the server is what is measured.
+//! A low-overhead Kafka client, so that the benchmark measures the server. It encodes one batch and sends it repeatedly
+//! with pipelined requests. When fetching, it parses only the batch headers.
 
 use std::collections::VecDeque;
 use std::io::{BufReader, Read, Write};
@@ -11,16 +11,16 @@ use crc_fast::{CrcAlgorithm, checksum};
 use crate::Result;
 use crate::meter::{Meter, Stopwatch, Window};
 
-/// The topic of every cell.
+/// The topic that every cell uses.
 pub(crate) const TOPIC: &str = "bench";
-/// What clients ask for at a time from one partition, by default.
+/// Maximum bytes per partition in a fetch, the default of Kafka clients.
 const FETCH_BYTES: usize = 1 << 20;
-/// Produce requests on their way, up to so many and so many bytes.
+/// Maximum number of produce requests in flight. `IN_FLIGHT_BYTES` limits their total size.
 const IN_FLIGHT: usize = 64;
 const IN_FLIGHT_BYTES: usize = 4 << 20;
-/// Fetch requests on their way.
+/// Maximum number of fetch requests in flight.
 const FETCHES: usize = 3;
-/// No request takes longer unless the server is stuck.
+/// Socket timeout. Only a stuck server takes this long.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 const PRODUCE: i16 = 0;
@@ -28,14 +28,15 @@ const FETCH: i16 = 1;
 const API_VERSIONS: i16 = 18;
 const CREATE_TOPICS: i16 = 19;
 
-/// Of a RecordBatch v2: where its parts are, and its length without the first two.
+/// Field positions in a RecordBatch v2. `LENGTH_BEFORE` is the size of the first two fields, which the length field
+/// excludes.
 const LENGTH_AT: usize = 8;
 const CRC_AT: usize = 17;
 const ATTRIBUTES_AT: usize = 21;
 const COUNT_AT: usize = 57;
 const LENGTH_BEFORE: usize = 12;
 
-// ── Bytes ──
+// ── Encoding ──
 
 /// A record batch without compression, which a server may store at any offset.
 #[derive(Clone, Debug)]
@@ -45,7 +46,7 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
-    /// As many records with values of `value` bytes as fit into `bytes`, one at least.
+    /// Builds a batch of as many records with `value`-byte values as fit in `bytes`, and at least one.
     pub(crate) fn new(value: usize, bytes: usize) -> Self {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64;
         let mut records = Vec::new();
@@ -65,9 +66,9 @@ impl Batch {
         let mut batch = Frame(Vec::new());
         batch.i64(0).i32((COUNT_AT + 4 - LENGTH_BEFORE + records.len()) as i32);
         batch.i32(-1).0.push(2); // leader epoch, format
-        batch.i32(0).i16(0); // CRC to come, attributes
+        batch.i32(0).i16(0); // CRC placeholder, attributes
         batch.i32(count as i32 - 1).i64(now).i64(now);
-        batch.i64(-1).i16(-1).i32(-1).i32(count as i32); // no producer's id, epoch and sequence
+        batch.i64(-1).i16(-1).i32(-1).i32(count as i32); // no producer ID, epoch or sequence; record count
         let mut bytes = batch.0;
         bytes.extend(records);
         let crc = checksum(CrcAlgorithm::Crc32Iscsi, &bytes[ATTRIBUTES_AT..]) as u32;
@@ -76,7 +77,7 @@ impl Batch {
     }
 }
 
-/// A value that does not repeat itself soon.
+/// Returns `len` pseudo-random lower-case letters.
 pub(crate) fn pattern(len: usize) -> Vec<u8> {
     let mut state = 1_u32;
     let next = |_| {
@@ -86,7 +87,7 @@ pub(crate) fn pattern(len: usize) -> Vec<u8> {
     (0..len).map(next).collect()
 }
 
-/// A signed number of up to 64 bits: zigzag, seven bits to a byte.
+/// Appends a zigzag-encoded varint.
 fn varint(bytes: &mut Vec<u8>, value: i64) {
     let mut value = ((value << 1) ^ (value >> 63)).cast_unsigned();
     while value >= 0x80 {
@@ -147,12 +148,12 @@ fn fetch_request(partition: i32, offset: u64) -> Vec<u8> {
     frame.finish()
 }
 
-/// Reads from the front of a response.
+/// A cursor that reads fields from the start of a message.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
     fn skip(&mut self, len: usize) -> Result<&'a [u8]> {
-        let (bytes, rest) = self.0.split_at_checked(len).ok_or("a response ends too early")?;
+        let (bytes, rest) = self.0.split_at_checked(len).ok_or("the response is truncated")?;
         self.0 = rest;
         Ok(bytes)
     }
@@ -181,12 +182,12 @@ impl<'a> Fields<'a> {
     fn error_code(&mut self) -> Result<()> {
         match self.i16()? {
             0 => Ok(()),
-            code => Err(format!("the server answers with error {code}").into()),
+            code => Err(format!("the server returned error code {code}").into()),
         }
     }
 }
 
-// ── A connection ──
+// ── Connection ──
 
 /// One connection to a broker.
 pub(crate) struct Link {
@@ -207,7 +208,7 @@ impl Link {
         Ok(self.stream.get_mut().write_all(frame)?)
     }
 
-    /// The next response, without its correlation id.
+    /// Reads the next response and returns its body after the correlation ID.
     fn receive(&mut self) -> Result<Fields<'_>> {
         let mut len = [0; 4];
         self.stream.read_exact(&mut len)?;
@@ -218,7 +219,7 @@ impl Link {
         Ok(fields)
     }
 
-    /// Says something that any broker answers.
+    /// Sends an ApiVersions request, which every broker supports, and checks the response.
     pub(crate) fn greet(&mut self) -> Result<()> {
         self.send(&Frame::request(API_VERSIONS, 0).finish())?;
         self.receive()?.error_code()
@@ -229,26 +230,26 @@ impl Link {
         frame.i32(1).text(TOPIC).i32(partitions as i32).i16(1).i32(0).i32(0).i32(30_000).0.push(0);
         self.send(&frame.finish())?;
         let mut response = self.receive()?;
-        response.skip(8)?; // throttle time, how many topics
+        response.skip(8)?; // throttle time, topic count
         response.skip_text()?;
         response.error_code()
     }
 
-    /// Reads the answer to a produce request; the offset after its batch.
+    /// Reads a produce response and returns the offset after its batch.
     fn produced(&mut self, batch: &Batch) -> Result<u64> {
         let mut response = self.receive()?;
         response.i32()?;
         response.skip_text()?;
-        response.skip(8)?; // how many partitions, which
+        response.skip(8)?; // partition count, partition index
         response.error_code()?;
         Ok(response.i64()?.cast_unsigned() + u64::from(batch.records))
     }
 }
 
-// ── Work ──
+// ── Workloads ──
 
-/// Produces until the time is up, or `limit` records are there; how many there are then. Nobody else must produce to
-/// the partition.
+/// Produces until the time is up or the partition has `limit` records, and returns the record count. This must be the
+/// partition's only producer.
 pub(crate) fn produce(
     address: SocketAddr,
     partition: usize,
@@ -270,17 +271,17 @@ pub(crate) fn produce(
         acked += 1;
         let expected = acked * u64::from(batch.records);
         if end != expected {
-            return Err(format!("{end} records are there after {expected} were produced").into());
+            return Err(format!("the end offset is {end} after producing {expected} records").into());
         }
         is_on &= meter.add(batch.records.into()) && end < limit;
     }
     Ok(acked * u64::from(batch.records))
 }
 
-/// Reads a partition of `end` records from its start, again and again until the time is up.
+/// Repeatedly reads a partition of `end` records from its start until the time is up.
 pub(crate) fn consume(address: SocketAddr, partition: usize, end: u64, meter: &mut Meter) -> Result<()> {
     let mut link = Link::new(address)?;
-    // Requests on their way, by the offset they ask for. The first answer tells how much the others will hold.
+    // The offsets of the fetches in flight. The size of the first response predicts the offsets of later fetches.
     let mut asked = VecDeque::new();
     let (mut next, mut step, mut passes) = (0, None, 0_u64);
     let mut ahead = 0;
@@ -296,7 +297,7 @@ pub(crate) fn consume(address: SocketAddr, partition: usize, end: u64, meter: &m
         let from = asked.pop_front().unwrap_or_default();
         let until = read_batches(link.receive()?, from)?;
         if from != next {
-            return Err(format!("the server gave other amounts than before: {from} was asked for after {next}").into());
+            return Err(format!("the fetch size changed: requested offset {from}, expected {next}").into());
         }
         let is_on = meter.add(until - from);
         if !is_on {
@@ -309,7 +310,7 @@ pub(crate) fn consume(address: SocketAddr, partition: usize, end: u64, meter: &m
                 step = Some(until - from);
                 ahead = next;
             }
-            // Its batches differ in size: one request at a time.
+            // The prediction was wrong. Discard the pipelined responses and restart with a single request.
             Some(_) if asked.front().is_some_and(|ahead| *ahead != next) => {
                 for from in std::mem::take(&mut asked) {
                     read_batches(link.receive()?, from)?;
@@ -321,11 +322,12 @@ pub(crate) fn consume(address: SocketAddr, partition: usize, end: u64, meter: &m
     }
 }
 
-/// Goes from batch to batch, which must follow one another from `from` on; the offset after the last.
+/// Checks that the batches of a fetch response are contiguous from offset `from`, and returns the offset after the
+/// last.
 fn read_batches(mut response: Fields<'_>, from: u64) -> Result<u64> {
-    response.skip(8)?; // throttle time, how many topics
+    response.skip(8)?; // throttle time, topic count
     response.skip_text()?;
-    response.skip(8)?; // how many partitions, which
+    response.skip(8)?; // partition count, partition index
     response.error_code()?;
     response.skip(16)?; // high watermark, last stable offset
     let aborted = response.i32()?.max(0);
@@ -341,13 +343,13 @@ fn read_batches(mut response: Fields<'_>, from: u64) -> Result<u64> {
         let length = Fields(&head[LENGTH_AT..]).i32()? as usize;
         next += u64::from(Fields(&head[COUNT_AT..]).i32()?.cast_unsigned());
         if records.skip(LENGTH_BEFORE + length).is_err() {
-            return Err("a batch is cut off".into());
+            return Err("a fetched batch is truncated".into());
         }
     }
-    if next == from { Err(format!("there is nothing at offset {from}").into()) } else { Ok(next) }
+    if next == from { Err(format!("no records at offset {from}").into()) } else { Ok(next) }
 }
 
-/// Produces one record after the other, each when the one before has its answer.
+/// Produces one record at a time, waiting for each response, and returns the latencies.
 pub(crate) fn produce_singly(address: SocketAddr, acks: i16, value: usize, window: Window) -> Result<Stopwatch> {
     let batch = Batch::new(value, 0);
     let mut link = Link::new(address)?;
@@ -363,17 +365,17 @@ pub(crate) fn produce_singly(address: SocketAddr, acks: i16, value: usize, windo
     }
 }
 
-// ── The other side ──
+// ── Baseline server ──
 
-/// Answers as a broker that stores nothing: what loopback and these requests cost by themselves. It knows the requests
-/// of this file alone.
+/// The "plain sockets" baseline: a server that stores nothing, to measure the cost of loopback I/O alone. It supports
+/// only the produce and fetch requests of this file.
 pub(crate) mod hollow {
     use std::net::TcpListener;
     use std::sync::{Arc, Mutex, PoisonError};
 
     use super::*;
 
-    /// Serves each connection in a thread of its own, until the process is ended.
+    /// Serves each connection on its own thread until the process exits.
     pub(crate) fn serve(listener: &TcpListener) -> Result<()> {
         let last = Arc::default();
         loop {
@@ -383,13 +385,13 @@ pub(crate) mod hollow {
         }
     }
 
-    /// Until the client goes. `last` is what was produced, one batch of it.
+    /// Handles requests until the client disconnects. `last` holds one produced batch, which fetch responses repeat.
     fn answer(stream: TcpStream, last: &Mutex<Vec<u8>>) -> Result<()> {
         stream.set_nodelay(true)?;
         let head = produce_request(&Batch { bytes: Vec::new(), records: 0 }, 0, 0).len() - 4;
         let mut stream = BufReader::with_capacity(16 << 10, stream);
         let (mut request, mut end) = (Vec::new(), 0);
-        // Batches one after the other, behind the head of a response.
+        // The cached fetch response, and the position of each batch in it.
         let mut batches: Option<(Vec<usize>, Vec<u8>)> = None;
         loop {
             let mut len = [0; 4];
@@ -399,7 +401,7 @@ pub(crate) mod hollow {
             let mut fields = Fields(&request);
             let api = fields.i16()?;
             let mut response = Frame(Vec::new());
-            response.i32(0).i32(0); // length to come, correlation id
+            response.i32(0).i32(0); // length placeholder, correlation ID
             if api == PRODUCE {
                 let batch = &request[head..];
                 response.i32(1).text(TOPIC).i32(1).i32(0).i16(0).i64(end).i64(-1).i32(0);

@@ -1,4 +1,4 @@
-//! Kafka's C client, which most others wrap, with the settings it has by itself.
+//! Workloads that use librdkafka, the C client that most other Kafka clients wrap, with its default settings.
 
 use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -23,7 +23,7 @@ fn config(address: SocketAddr) -> ClientConfig {
     config
 }
 
-/// Counts what is acked.
+/// Producer context that counts acked records and keeps the last delivery error.
 struct Acks {
     meter: Mutex<(Meter, Option<String>)>,
 }
@@ -54,12 +54,12 @@ fn producer(address: SocketAddr, acks: i16, linger_ms: &str, meter: Meter) -> Re
     Ok(config.create_with_context(Acks { meter: Mutex::new((meter, None)) })?)
 }
 
-/// Produces until the time is up; what was counted.
+/// Produces until the time is up, and returns the meter with the count of acked records.
 pub(crate) fn produce(address: SocketAddr, partition: usize, acks: i16, value: usize, meter: Meter) -> Result<Meter> {
     let producer = producer(address, acks, "5", meter)?;
     let value = pattern(value);
     let mut meter = meter;
-    // The meter that counts is the acks'; this one only tells the time.
+    // The producer context counts the acks. This copy of the meter only checks the time.
     while meter.add(0) {
         for _ in 0..100 {
             let record = BaseRecord::<(), [u8]>::to(TOPIC).partition(partition as i32).payload(&value);
@@ -82,7 +82,7 @@ pub(crate) fn produce(address: SocketAddr, partition: usize, acks: i16, value: u
     }
 }
 
-/// Reads a partition of `end` records from its start, again and again until the time is up.
+/// Repeatedly reads a partition of `end` records from its start until the time is up.
 pub(crate) fn consume(address: SocketAddr, partition: usize, end: u64, meter: &mut Meter) -> Result<()> {
     let consumer: BaseConsumer =
         config(address).set("group.id", "bench").set("enable.auto.commit", "false").create()?;
@@ -93,9 +93,9 @@ pub(crate) fn consume(address: SocketAddr, partition: usize, end: u64, meter: &m
         consumer.assign(&place)?;
         let mut seen = 0;
         while seen < end {
-            let message = consumer.poll(PATIENCE).ok_or("no record has come for long")??;
+            let message = consumer.poll(PATIENCE).ok_or("timed out waiting for a record")??;
             if message.offset().cast_unsigned() != seen {
-                return Err(format!("record {} has come for {seen}", message.offset()).into());
+                return Err(format!("received offset {}, expected {seen}", message.offset()).into());
             }
             seen += 1;
             noted += 1;
@@ -109,7 +109,7 @@ pub(crate) fn consume(address: SocketAddr, partition: usize, end: u64, meter: &m
     }
 }
 
-/// Produces one record after the other, each when the one before has its ack.
+/// Produces one record at a time, waiting for each ack, and returns the latencies.
 pub(crate) fn produce_singly(address: SocketAddr, acks: i16, value: usize, window: Window) -> Result<Stopwatch> {
     let producer = producer(address, acks, "0", Meter::new(window))?;
     let value = pattern(value);
@@ -119,7 +119,7 @@ pub(crate) fn produce_singly(address: SocketAddr, acks: i16, value: usize, windo
         let record = BaseRecord::<(), [u8]>::to(TOPIC).partition(0).payload(&value);
         producer.send(record).map_err(|(error, _)| error)?;
         while producer.in_flight_count() > 0 {
-            // A poll with a timeout lasts as long, whatever has come.
+            // Poll without a timeout, because `poll` always blocks for its whole timeout, even after an ack.
             producer.poll(Duration::ZERO);
             std::thread::yield_now();
         }

@@ -1,8 +1,8 @@
-//! What counts, and when: the same window of time for every client of a cell.
+//! Counts records and latencies within a measurement window that all clients of a cell share.
 
 use std::time::{Duration, Instant};
 
-/// What all clients have in common.
+/// The time interval in which results are counted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Window {
     from: Instant,
@@ -10,14 +10,14 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    /// Opens after `warm_up`.
+    /// Creates a window that opens after `warm_up` and lasts for `time`.
     pub(crate) fn new(warm_up: Duration, time: Duration) -> Self {
         let from = Instant::now() + warm_up;
         Self { from, to: from + time }
     }
 }
 
-/// Counts one client's records as their acks, or they themselves, arrive.
+/// Counter of the records that one client gets acked or receives within the window.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Meter {
     window: Window,
@@ -29,7 +29,7 @@ impl Meter {
         Self { window, records: 0 }
     }
 
-    /// Counts records that have arrived now; false once the time is up.
+    /// Counts `records` if the window is open. Returns false once the window has closed.
     pub(crate) fn add(&mut self, records: u64) -> bool {
         let now = Instant::now();
         if now >= self.window.from && now < self.window.to {
@@ -39,7 +39,7 @@ impl Meter {
     }
 }
 
-/// The times of single requests.
+/// The latencies of the requests made within the window.
 #[derive(Debug)]
 pub(crate) struct Stopwatch {
     window: Window,
@@ -51,7 +51,8 @@ impl Stopwatch {
         Self { window, times: Vec::new() }
     }
 
-    /// Notes a request that has its answer now; false once the time is up.
+    /// Records the latency of a request that started at `since` and has just completed. Returns false once the window
+    /// has closed.
     pub(crate) fn note(&mut self, since: Instant) -> bool {
         let now = Instant::now();
         if since >= self.window.from && now < self.window.to {
@@ -60,7 +61,7 @@ impl Stopwatch {
         now < self.window.to
     }
 
-    /// The time in seconds that the given share of requests did not exceed.
+    /// Returns the latency in seconds at the quantile `share`, or `None` if there are no samples.
     pub(crate) fn quantile(&mut self, share: f64) -> Option<f64> {
         self.times.sort_unstable();
         let rank = (share * self.times.len() as f64).ceil() as usize;

@@ -1,4 +1,4 @@
-//! Which tables there are, and how each cell is run.
+//! Defines the tables and runs their cells.
 
 use std::path::Path;
 use std::sync::Mutex;
@@ -12,21 +12,22 @@ use crate::report::{Spread, Unit};
 use crate::server::{Kind, Server, Setup};
 use crate::{Result, librdkafka};
 
-/// The batches that clients make: Java's client up to 16 KiB by default, librdkafka up to 1 MB.
+/// Batch sizes and their row labels. The sizes are the default limits of the Java client (16 KiB) and librdkafka (1
+/// MB).
 const BATCHES: [(usize, &str); 2] = [(16 << 10, "loop, 16 KiB batches"), (1_000_000, "loop, 1 MB batches")];
-/// Producers in the table of connections.
+/// Maximum number of active producers in the connection-count tables.
 const ACTIVE: usize = 8;
 
-/// How much is done.
+/// The number of rounds, and the duration and data volume of each cell.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Scale {
     pub(crate) rounds: usize,
     pub(crate) warm_up: Duration,
-    /// What is measured of a cell.
+    /// Length of the measurement window.
     pub(crate) time: Duration,
-    /// The longest that filling takes before something is read.
+    /// Time limit for filling the partitions before a consume workload.
     pub(crate) fill: Duration,
-    /// Values' bytes that are enough to read.
+    /// Total value bytes after which filling stops.
     pub(crate) fill_bytes: u64,
 }
 
@@ -47,7 +48,7 @@ impl Scale {
     };
 }
 
-/// Who sends and reads.
+/// The client implementation that a row uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Client {
     Loop { batch: usize },
@@ -55,7 +56,7 @@ enum Client {
     Nats(Publishing),
 }
 
-/// What is done in a cell.
+/// The workload of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Work {
     Produce { acks: i16, clients: usize },
@@ -64,7 +65,7 @@ enum Work {
     Connections { count: usize },
 }
 
-/// One table: the same work for all.
+/// One workload, and the rows that run it.
 pub(crate) struct Table {
     pub(crate) title: String,
     pub(crate) columns: Vec<(&'static str, Unit)>,
@@ -73,16 +74,16 @@ pub(crate) struct Table {
     value: usize,
 }
 
-/// One server and one way to use it.
+/// One combination of server and client.
 pub(crate) struct Row {
     pub(crate) server: Kind,
     pub(crate) client: String,
     way: Client,
-    /// Headwater's row that it is held against, if Headwater is there.
+    /// Index of the Headwater row that this row is compared with, if Headwater is being measured.
     pub(crate) versus: Option<usize>,
 }
 
-/// All tables, for the servers that are there.
+/// Returns all tables, with rows for the given servers.
 pub(crate) fn tables(servers: &[Kind]) -> Vec<Table> {
     let sizes = [(100, "100 B"), (1024, "1 KiB")];
     let rates = || vec![("values", Unit::BytesPerSecond), ("records/s", Unit::PerSecond)];
@@ -146,7 +147,7 @@ fn rows(servers: &[Kind], work: Work) -> Vec<Row> {
         }
     }
     let own = |way| rows.iter().position(|row| row.server == Kind::Headwater && row.way == way);
-    // Who has other clients is held against Headwater's first row: small batches.
+    // A row whose client has no Headwater equivalent is compared with Headwater's first row, which uses small batches.
     let first = rows.iter().position(|row| row.server == Kind::Headwater);
     let versus: Vec<_> = rows.iter().map(|row| own(row.way).or(first)).collect();
     rows.iter_mut().zip(versus).for_each(|(row, versus)| row.versus = versus);
@@ -154,7 +155,8 @@ fn rows(servers: &[Kind], work: Work) -> Vec<Row> {
 }
 
 impl Table {
-    /// Runs all rows once, then all again: a machine that slows down for a while slows all down.
+    /// Runs every row once per round. Rounds are the outer loop, so that a temporary slowdown of the machine affects
+    /// all rows alike.
     pub(crate) fn measure(&self, scale: &Scale, dir: &Path) -> Vec<std::result::Result<Vec<Spread>, String>> {
         let mut outcomes: Vec<std::result::Result<Vec<Vec<f64>>, String>> =
             self.rows.iter().map(|_| Ok(vec![Vec::new(); self.columns.len()])).collect();
@@ -176,7 +178,7 @@ impl Table {
         outcomes.into_iter().map(|outcome| outcome.map(spread)).collect()
     }
 
-    /// One cell, in a server of its own.
+    /// Starts a new server, runs one row on it, and returns the values of the two columns.
     fn run(&self, row: &Row, scale: &Scale, dir: &Path) -> Result<[f64; 2]> {
         let (clients, acks) = match self.work {
             Work::Produce { clients, acks } => (clients, acks),
@@ -187,7 +189,7 @@ impl Table {
         let publishing = if let Client::Nats(publishing) = row.way { publishing } else { Publishing::AckEach };
         let server = Server::start(&row.server, Setup { partitions: clients, syncs: acks == -1, publishing }, dir)?;
         let cell = Cell { server: &server, way: row.way, value: self.value, acks, clients };
-        // The disk's answers come in bursts.
+        // Fsynced acks arrive in bursts, so measure for twice as long.
         let time = if acks == -1 { 2 * scale.time } else { scale.time };
         let rate = |records: u64| match records {
             0 => Err("nothing was acked or read in time"),
@@ -223,7 +225,7 @@ impl Table {
     }
 }
 
-/// What the clients of a cell need to know.
+/// The parameters shared by all clients of one measurement.
 #[derive(Clone, Copy)]
 struct Cell<'a> {
     server: &'a Server,
@@ -234,14 +236,14 @@ struct Cell<'a> {
 }
 
 impl Cell<'_> {
-    /// The same, with the fastest client: librdkafka's partitions are filled by the loop.
+    /// Returns the cell to use for filling the partitions. It replaces librdkafka with the faster loop client.
     fn filled_by(self) -> Self {
         let way = if self.way == Client::Librdkafka { Client::Loop { batch: BATCHES[1].0 } } else { self.way };
         Self { way, ..self }
     }
 
-    /// Produces to each partition over a connection of its own: the records that were acked within the window, and how
-    /// many each partition has.
+    /// Produces to each partition over its own connection. Returns the number of records acked within the window, and
+    /// each partition's record count (0 with librdkafka).
     fn produce(&self, window: Window, limit: u64) -> Result<(u64, Vec<u64>)> {
         let batch = match self.way {
             Client::Loop { batch } => Batch::new(self.value, batch),
@@ -265,7 +267,7 @@ impl Cell<'_> {
         Ok((done.iter().map(|(records, _)| records).sum(), done.iter().map(|(_, end)| *end).collect()))
     }
 
-    /// Reads each partition over a connection of its own: the records that came within the window.
+    /// Reads each partition over its own connection. Returns the number of records received within the window.
     fn consume(&self, window: Window, ends: &[u64]) -> Result<u64> {
         let address = self.server.address;
         let done = self.each(|client| {
@@ -298,15 +300,15 @@ impl Cell<'_> {
             let threads: Vec<_> = (0..self.clients).map(|client| scope.spawn(move || work(client))).collect();
             for thread in threads {
                 let result = thread.join().unwrap_or_else(|_| Err("a client has panicked".into()));
-                done.lock().expect("nobody panics with it").push(result);
+                done.lock().expect("the results lock is poisoned").push(result);
             }
         });
-        done.into_inner().expect("nobody panics with it").into_iter().collect()
+        done.into_inner().expect("the results lock is poisoned").into_iter().collect()
     }
 }
 
-/// Connections that said something once.
-#[expect(dead_code, reason = "they are held, not used")]
+/// Idle connections that have each completed one request.
+#[expect(dead_code, reason = "the connections only need to stay open")]
 enum Idle {
     Kafka(Vec<kafka::Link>),
     Nats(Vec<jetstream::Link>),

@@ -1,4 +1,4 @@
-//! The tables, as Markdown.
+//! Formats the results as Markdown tables.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::machine;
 use crate::plan::Table;
 
-/// One figure over all rounds.
+/// The median, minimum and maximum of one measurement over all rounds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Spread {
     pub(crate) median: f64,
@@ -21,7 +21,7 @@ impl Spread {
     }
 }
 
-/// What a figure counts.
+/// The unit of a measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unit {
     BytesPerSecond,
@@ -31,7 +31,7 @@ pub(crate) enum Unit {
 }
 
 impl Unit {
-    /// How many times as good `own` is.
+    /// Returns the factor by which `own` is better than `peer`. Above 1, `own` is better.
     fn ratio(self, own: f64, peer: f64) -> f64 {
         match self {
             Unit::BytesPerSecond | Unit::PerSecond => own / peer,
@@ -56,7 +56,7 @@ impl Unit {
     }
 }
 
-/// More digits would claim more than a shared machine can measure.
+/// Formats a value with about three significant digits. Results on a shared machine are no more precise than that.
 fn three_digits(value: f64) -> String {
     let decimals = if value >= 100.0 {
         0
@@ -68,22 +68,22 @@ fn three_digits(value: f64) -> String {
     format!("{value:.decimals$}")
 }
 
-/// What was run, when and where.
+/// Returns the report header: command, date, machine, file system and librdkafka version.
 pub(crate) fn head(command: &str, dir: &Path) -> String {
     let librdkafka = rdkafka::util::get_rdkafka_version().1;
     format!(
-        "# Headwater's Kafka port and its peers\n\n\
+        "# Headwater's Kafka listener and its peers\n\n\
          - command: `{command}`\n- date: {}\n- machine: {}\n- file system: {}\n- librdkafka: {librdkafka}\n\n\
-         A figure is the median of the rounds, with the least and the most. Bytes are those of the values. Then comes \
-         how many times as good Headwater is with the same client and the same batches, beside JetStream with batches \
-         of 16 KiB: above 1 it wins, below 1 the other does.\n",
+         Each result is the median of the rounds, with the minimum and maximum. Bytes are value bytes. × compares \
+         Headwater with the row, using the same client and batch size (16 KiB batches for JetStream): above 1, \
+         Headwater is better.\n",
         machine::date(),
         machine::summary(),
         machine::file_system(dir)
     )
 }
 
-/// One table, with what went wrong below it.
+/// Formats one table, followed by the errors of its failed rows.
 pub(crate) fn table(table: &Table, outcomes: &[Result<Vec<Spread>, String>]) -> String {
     let mut text = format!("\n## {}\n\n| server | client |", table.title);
     for (column, _) in &table.columns {
@@ -132,13 +132,13 @@ mod tests {
     }
 
     #[test]
-    fn above_one_headwater_wins_whatever_the_unit() {
+    fn ratio_above_one_means_better_for_every_unit() {
         assert_eq!(Unit::BytesPerSecond.ratio(8.0, 2.0), 4.0);
         assert_eq!(Unit::Seconds.ratio(2.0, 8.0), 4.0);
     }
 
     #[test]
-    fn a_spread_of_nothing_is_none() {
+    fn spread_of_no_values_is_none() {
         assert!(Spread::of(Vec::new()).is_none());
     }
 }

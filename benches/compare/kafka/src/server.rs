@@ -1,4 +1,4 @@
-//! The servers: each a process of its own, started afresh for each cell in a fresh directory.
+//! Starts and stops the servers under test. Each cell gets a new process and an empty directory.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -13,16 +13,16 @@ use headwater::Broker;
 use crate::jetstream::{self, Publishing};
 use crate::{Result, kafka};
 
-/// How long a server may take to listen.
+/// Time limit for a server to start listening.
 const START: Duration = Duration::from_secs(20);
-/// What this program is called with to be a server itself.
+/// The first argument that makes this program run as a server.
 pub(crate) const SERVE: &str = "--serve";
 
-/// What is measured.
+/// A server implementation under test.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Headwater,
-    /// Answers produce and fetch requests, and does nothing else: the ceiling.
+    /// The "plain sockets" baseline, which only responds to produce and fetch requests.
     Hollow,
     Tansu {
         program: PathBuf,
@@ -43,18 +43,18 @@ impl Kind {
         }
     }
 
-    /// NATS's server, if that is one.
+    /// Identifies a nats-server executable by running it with `--version`.
     pub(crate) fn jet_stream(program: &Path) -> Result<Self> {
         let output = Command::new(program).arg("--version").output()?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        let unknown = || format!("{} says {text:?}, which is no version", program.display());
+        let unknown = || format!("cannot parse the version of {} from {text:?}", program.display());
         let (_, version) = text.trim().rsplit_once('v').ok_or_else(unknown)?;
         let numbers: Vec<u32> = version.split('.').filter_map(|number| number.parse().ok()).collect();
         let [major, minor, patch] = numbers[..] else { return Err(unknown().into()) };
         Ok(Kind::JetStream { program: program.to_owned(), version: (major, minor, patch) })
     }
 
-    /// Whether it can be told to sync before it acks.
+    /// Returns whether the server can fsync before it acks.
     pub(crate) fn syncs(&self) -> bool {
         match self {
             Kind::Headwater => true,
@@ -63,23 +63,23 @@ impl Kind {
         }
     }
 
-    /// Whether one ack may stand for many messages.
+    /// Returns whether the server supports JetStream's fast ingest, in which one ack covers many messages.
     pub(crate) fn ingests_fast(&self) -> bool {
         matches!(self, Kind::JetStream { version, .. } if *version >= (2, 14, 0))
     }
 }
 
-/// What a cell wants of its server.
+/// The server configuration that a cell needs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Setup {
-    /// Partitions, or streams.
+    /// Number of Kafka partitions or JetStream streams.
     pub(crate) partitions: usize,
-    /// A server that does not hear it from its clients is to sync before each ack.
+    /// Whether to configure JetStream to fsync before each ack. Kafka clients request that with `acks` instead.
     pub(crate) syncs: bool,
     pub(crate) publishing: Publishing,
 }
 
-/// A server that runs, until it is dropped.
+/// A running server process. Dropping it kills the process and removes its directory.
 pub(crate) struct Server {
     child: Child,
     pub(crate) address: SocketAddr,
@@ -87,14 +87,14 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Starts one, and returns once it can be written to.
+    /// Starts a server and returns once it accepts writes.
     pub(crate) fn start(kind: &Kind, setup: Setup, dir: &Path) -> Result<Self> {
         let dir = dir.join("cell");
         if dir.exists() {
             fs::remove_dir_all(&dir)?;
         }
         fs::create_dir_all(&dir)?;
-        // Free a moment ago; nobody else on this machine should want it before the server does.
+        // Pick a free port. Another process could take it before the server binds, but that is unlikely.
         let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
         let address = SocketAddr::from(([127, 0, 0, 1], port));
         let mut command = match kind {
@@ -131,7 +131,7 @@ impl Server {
         Ok(server)
     }
 
-    /// Waits until it listens, and makes what is written to.
+    /// Waits until the server listens, then creates the topic or the streams.
     fn prepare(&self, kind: &Kind, setup: Setup) -> Result<()> {
         let since = Instant::now();
         while let Err(error) = TcpStream::connect(self.address) {
@@ -148,17 +148,18 @@ impl Server {
         }
     }
 
-    /// The last line of its log.
+    /// Returns the last line of the server's log, for an error message.
     fn last_words(&self) -> String {
         let log = File::open(self.dir.join("log")).map(BufReader::new);
         let last = log.ok().and_then(|log| log.lines().map_while(std::io::Result::ok).last());
         last.map_or("its log is empty".into(), |line| format!("its log ends with {line:?}"))
     }
 
-    /// Memory of its own in bytes: without the pages of files, which the system takes back when it wants them.
+    /// Returns the server's anonymous resident memory in bytes. File-backed pages are excluded, because the kernel can
+    /// reclaim them.
     pub(crate) fn memory(&self) -> Result<f64> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.child.id()))?;
-        let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).ok_or("there is no RssAnon")?;
+        let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).ok_or("no RssAnon in /proc")?;
         let kib: f64 = line.trim().trim_end_matches(" kB").parse()?;
         Ok(kib * 1024.0)
     }
@@ -166,16 +167,16 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // It may have ended by itself; then the cell has failed already, and has said so.
+        // Ignore errors. If the server has already exited, the cell has reported that failure.
         let _ = self.child.kill();
         let _ = self.child.wait();
         let _ = fs::remove_dir_all(&self.dir);
     }
 }
 
-/// The child's part: serves until its parent ends it or goes.
+/// Runs a server in a child process, until the parent kills it or exits.
 pub(crate) fn serve(mut words: impl Iterator<Item = String>) -> Result<()> {
-    let mut word = || words.next().ok_or("--serve needs what, where and a directory");
+    let mut word = || words.next().ok_or("usage: --serve headwater|hollow ADDRESS DIR");
     let (what, address, dir) = (word()?, word()?, word()?);
     let broker = match what.as_str() {
         "hollow" => {
@@ -189,7 +190,7 @@ pub(crate) fn serve(mut words: impl Iterator<Item = String>) -> Result<()> {
             Some((broker, port))
         }
     };
-    // Its end is the parent's.
+    // Standard input closes when the parent exits.
     std::io::copy(&mut std::io::stdin(), &mut std::io::sink())?;
     drop(broker);
     Ok(())

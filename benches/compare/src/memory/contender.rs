@@ -1,4 +1,4 @@
-//! The contenders in memory, in the order of the tables.
+//! The list of in-memory contenders, in table order.
 
 use std::path::Path;
 
@@ -38,7 +38,7 @@ pub(crate) fn all() -> Vec<Box<dyn Contender>> {
     ]
 }
 
-/// A peer whose types are forgotten, so that all fit in one list.
+/// Adapter from an in-memory `Peer` to the type-erased `Contender`.
 struct InMemory<P>(P);
 
 impl<P: Peer> Contender for InMemory<P> {
@@ -54,7 +54,7 @@ impl<P: Peer> Contender for InMemory<P> {
             (Cell::Stream(Stream { calls: Calls::Batch, .. }), Batches::ReceivesOnly) => {
                 Some("receives in batches, sends one by one")
             }
-            (Cell::Stream(Stream { calls: Calls::Batch, .. }), Batches::None) => Some("has no batches: one by one"),
+            (Cell::Stream(Stream { calls: Calls::Batch, .. }), Batches::None) => Some("no batch calls: one by one"),
             _ => None,
         };
         Fit::Fits { facts: vec![able.waits], remark }
@@ -64,7 +64,7 @@ impl<P: Peer> Contender for InMemory<P> {
         match cell {
             cell::Cell::Memory(Cell::Stream(stream)) => stream.measure(&self.0),
             cell::Cell::Memory(Cell::Rally(rally)) => self.0.rally(rally.pause, rally.run()),
-            _ => Err("a ring in memory is no log".into()),
+            _ => Err("an in-memory peer can only run in-memory workloads".into()),
         }
     }
 
@@ -82,7 +82,7 @@ mod tests {
     use crate::plan::{Scale, Topic, WORKLOADS, tasks};
 
     #[test]
-    fn nothing_in_memory_has_a_row_among_the_logs() {
+    fn memory_contenders_appear_only_in_memory_tables() {
         let contenders = all();
         for task in tasks(&Scale::QUICK, &BTreeSet::from_iter(WORKLOADS.chars())) {
             let rows = contenders.iter().filter(|contender| !matches!(contender.fit(&task), Fit::LeftOut)).count();

@@ -1,15 +1,15 @@
-//! A core for each thread.
+//! Pins each benchmark thread to its own core.
 //!
-//! Two threads that the scheduler has put on one core take turns by context switches of a microsecond, while the same
-//! two on two cores need a tenth of that: a peer's figure would be that of the scheduler's luck. So where a cell has no
-//! more threads than there are cores, each stays on a core of its own. Where it has more, they are left alone.
+//! Two threads on the same core hand over a value through a context switch, which takes about a microsecond. On
+//! separate cores they need a tenth of that, so unpinned results would depend on the scheduler's choice. Threads are
+//! pinned only if the cell has no more threads than the machine has cores.
 
 #[cfg(target_os = "linux")]
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use crate::harness::Result;
 
-/// The cores for a cell's threads; none if there are too few.
+/// The cores available to a cell's threads. Empty if there are fewer cores than threads.
 pub(crate) struct Cores {
     #[cfg(target_os = "linux")]
     cores: Vec<usize>,
@@ -26,7 +26,7 @@ impl Cores {
         Ok(Cores { cores })
     }
 
-    /// Keeps the calling thread, the `nth` of the cell, on its core.
+    /// Pins the calling thread to the `nth` core. Does nothing if there are too few cores.
     pub(crate) fn take(&self, nth: usize) -> Result<()> {
         if let Some(core) = self.cores.get(nth) {
             let mut only = CpuSet::new();
@@ -56,18 +56,18 @@ mod tests {
 
     use super::Cores;
 
-    /// The number of cores that a thread may run on after it took its core among `threads`.
+    /// Returns the number of cores in a thread's affinity mask after pinning, in a cell of `threads` threads.
     fn left(threads: usize) -> u32 {
         let run = move || {
-            Cores::for_threads(threads).and_then(|cores| cores.take(0)).expect("Linux lets a thread choose");
-            sched_getaffinity(None).expect("a thread knows its cores").count()
+            Cores::for_threads(threads).and_then(|cores| cores.take(0)).expect("cannot set the CPU affinity");
+            sched_getaffinity(None).expect("cannot read the CPU affinity").count()
         };
-        thread::spawn(run).join().expect("no panic")
+        thread::spawn(run).join().expect("the thread panicked")
     }
 
     #[test]
-    fn threads_stay_on_a_core_each_unless_there_are_too_few_cores() {
-        let all = sched_getaffinity(None).expect("a thread knows its cores").count();
+    fn threads_are_pinned_only_with_enough_cores() {
+        let all = sched_getaffinity(None).expect("cannot read the CPU affinity").count();
         assert_eq!(left(all as usize), 1);
         assert_eq!(left(all as usize + 1), all);
     }

@@ -1,7 +1,7 @@
-//! What a channel or ring must offer to be measured.
+//! The traits that a channel or ring must implement to be measured.
 //!
-//! Every peer is compiled against the same generic workloads (`stream.rs`, `rally.rs`): nothing on the path of
-//! a value is a virtual call.
+//! The workloads in `stream.rs` and `rally.rs` are generic over these traits, so the path of a value has no virtual
+//! call.
 
 use std::hint;
 use std::thread;
@@ -16,41 +16,42 @@ use crate::memory::{Cell, Pause, Stream};
 pub(crate) trait Peer: Sync {
     fn card(&self) -> Card;
 
-    /// How the peer does the work of `cell`; none if its API as it stands cannot do it.
+    /// Returns how the peer waits and batches in `cell`, or `None` if its API cannot run that workload.
     fn able(&self, cell: &Cell) -> Option<Able>;
 
-    /// Builds what `stream` asks for, in the types that suit its shape best, and hands it to `Stream::run`.
+    /// Creates the producers and consumers for `stream`, using the peer's best types for that topology, and passes them
+    /// to `Stream::run`.
     fn stream<T: Payload>(&self, stream: &Stream) -> Result<Figures>;
 
-    /// Builds two channels of one producer and one consumer each and hands them to `rally::run`.
+    /// Creates two single-producer, single-consumer channels and runs the ping-pong workload (`rally::run`) on them.
     fn rally(&self, _pause: Pause, _run: Duration) -> Result<Figures> {
-        Err("this peer plays no rally".into())
+        Err("this peer does not support the ping-pong workload".into())
     }
 }
 
-/// What a reader of the tables must know about a peer.
+/// An in-memory peer's name and caveats, as shown in the tables.
 pub(crate) struct Card {
     /// The name in the tables and on the command line.
     pub(crate) name: &'static str,
-    /// The name in `Cargo.lock`, where the version is taken from.
+    /// The package name in `Cargo.lock`, used to look up the version.
     pub(crate) package: &'static str,
-    /// Findings from the peer's source that a figure alone would hide.
+    /// Caveats found in the peer's source code, printed below the tables.
     pub(crate) notes: &'static [&'static str],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Able {
-    /// What a thread does that finds the ring empty or full.
+    /// Description of how a thread waits when the ring is empty or full.
     pub(crate) waits: &'static str,
-    /// Which side has a call for batches.
+    /// The sides of the channel that have a batch call.
     pub(crate) batches: Batches,
 }
 
-/// It parks, after whatever spinning it does first.
+/// Wait description for a peer that parks the thread, possibly after spinning.
 pub(crate) const PARKS: &str = "parks";
-/// It tries again, with the [`Backoff`] that all share.
-pub(crate) const TRIES: &str = "tries again";
-pub(crate) const PARKS_OR_TRIES: &str = "parks when empty, tries again when full";
+/// Wait description for a peer that only has non-blocking calls, which are retried with the shared [`Backoff`].
+pub(crate) const TRIES: &str = "retries";
+pub(crate) const PARKS_OR_TRIES: &str = "parks when empty, retries when full";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Batches {
@@ -59,41 +60,42 @@ pub(crate) enum Batches {
     None,
 }
 
-/// One thread's way into the ring.
+/// One thread's sending handle.
 pub(crate) trait Producer<T>: Send {
-    /// Returns when the value is in the ring.
+    /// Sends a value, and blocks until it is in the ring.
     fn send(&mut self, value: T) -> Result<()>;
 
-    /// Empties `batch`, or leaves values that were copied.
+    /// Sends all values of `batch`. An implementation either drains the vector or copies from it.
     fn send_batch(&mut self, batch: &mut Vec<T>) -> Result<()> {
         batch.drain(..).try_for_each(|value| self.send(value))
     }
 }
 
-/// One thread's way out of the ring.
+/// One thread's receiving handle.
 pub(crate) trait Consumer<T>: Send {
-    /// Waits for a value and shows it to `see`; false when all producers are gone and everything was seen.
+    /// Waits for a value and passes it to `see`. Returns false once all producers are gone and the ring is empty.
     ///
-    /// A peer that hands out only whole runs shows a run.
+    /// A peer that can only return whole runs of values passes a whole run.
     fn receive(&mut self, see: &mut impl FnMut(&T)) -> Result<bool>;
 
-    /// The same with as many values as the peer gives at once.
+    /// Waits for values and passes as many to `see` as the peer returns in one call. Returns false at the end of the
+    /// stream.
     fn receive_batch(&mut self, see: &mut impl FnMut(&T)) -> Result<bool> {
         self.receive(see)
     }
 
-    /// How many values were overwritten before this consumer saw them.
+    /// Returns the number of values that were overwritten before this consumer could read them.
     fn lost(&self) -> u64 {
         0
     }
 }
 
-/// Waits a little before the next try: the same for every peer that has only tries.
+/// The retry backoff shared by all peers that only have non-blocking calls.
 ///
-/// 127 `PAUSE`, then a yield before each try: whoever spins without yielding stands still as soon as there are more
-/// threads than cores.
+/// It spins for 127 `PAUSE` instructions in total, then yields before each retry. Without the yield, progress would
+/// stall whenever there are more threads than cores.
 pub(crate) struct Backoff {
-    /// How many `PAUSE` come before the next try.
+    /// Number of `PAUSE` instructions before the next retry.
     portion: u32,
     growth: u32,
     left: u32,
@@ -102,12 +104,13 @@ pub(crate) struct Backoff {
 impl Backoff {
     const PAUSES: u32 = 127;
 
-    /// In growing portions: for throughput, since looking all the time takes the line away from who writes it.
+    /// Returns an exponential backoff, for throughput. Constant polling would keep taking the cache line from the
+    /// writer.
     pub(crate) fn growing() -> Self {
         Backoff { portion: 1, growth: 2, left: Self::PAUSES }
     }
 
-    /// One by one: for latency.
+    /// Returns a backoff that retries after every `PAUSE`, for latency.
     fn steady() -> Self {
         Backoff { portion: 1, growth: 1, left: Self::PAUSES }
     }
@@ -125,7 +128,7 @@ impl Backoff {
     }
 }
 
-/// A consumer made of a try, for the rally: what every peer can do instead of parking.
+/// A ping-pong consumer that spins on a non-blocking receive function instead of parking.
 pub(crate) struct Trying<F>(pub(crate) F);
 
 impl<T, F: FnMut() -> Option<T> + Send> Consumer<T> for Trying<F> {

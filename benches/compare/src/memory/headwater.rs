@@ -1,4 +1,4 @@
-//! Headwater's memory topics and queues, by their public API only.
+//! In-memory adapter for Headwater's memory topics and queues. It uses only the public API.
 
 use std::time::Duration;
 
@@ -13,24 +13,24 @@ use crate::memory::payload::{Line, Page, Payload};
 use crate::memory::rally::{self, CAPACITY};
 use crate::memory::{Cell, Pause, Rally, Stream};
 
-/// Headwater in one of its ways, each with a row of its own where it makes a difference.
+/// Headwater in one configuration. Each configuration gets its own row in the tables that it affects.
 pub(crate) struct Headwater(pub(crate) Way);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Way {
-    /// A topic as it comes, but for `single_producer` where there is one.
+    /// A topic with default settings, plus `single_producer` if there is only one producer.
     Default,
-    /// `Layout::Stamped`: for latency.
+    /// A topic with `SlotLayout::Stamped`, which is meant for low latency.
     Stamped,
-    /// Members that take 32 values from their group at a time.
+    /// A topic whose group members claim 32 values at a time.
     Prefetch,
-    /// A queue: values are taken, not read.
+    /// A memory queue, which moves values out instead of lending references.
     Queue,
 }
 
 const NAME: &str = "compare";
 const PREFETCH: usize = 32;
-/// Nobody waits so long; a poll wants a limit.
+/// An effectively infinite timeout, for calls that require one.
 const LONG: Duration = Duration::from_secs(3600);
 
 impl Peer for Headwater {
@@ -39,15 +39,15 @@ impl Peer for Headwater {
             Way::Default => (
                 HEADWATER,
                 &[
-                    "a memory topic with default settings; `single_producer` where there is one; a consumer alone, or \
-                     the members of a named group",
-                    "one by one is `send` and `recv` (`recv_with` for what is behind a pointer); batches are \
-                     `send_slice` (`send_batch` for what is not `Copy`) and `poll`",
+                    "a memory topic with default settings, plus `single_producer` if there is one producer; consumers \
+                     are standalone or members of a named group",
+                    "single values use `send` and `recv` (`recv_with` for the `Arc` payload); batches use \
+                     `send_slice` (`send_batch` for payloads that are not `Copy`) and `poll`",
                 ],
             ),
-            Way::Stamped => ("Headwater stamped", &["`Layout::Stamped`, in the ping-pong"]),
-            Way::Prefetch => ("Headwater prefetch 32", &["`prefetch(32)`, where members share"]),
-            Way::Queue => ("Headwater queue", &["a memory queue, `take` and `take_batch`, where there is one group"]),
+            Way::Stamped => ("Headwater stamped", &["`SlotLayout::Stamped`; ping-pong only"]),
+            Way::Prefetch => ("Headwater prefetch 32", &["`prefetch(32)`; only for groups with several members"]),
+            Way::Queue => ("Headwater queue", &["a memory queue with `take` and `take_batch`; only for one group"]),
         };
         Card { name, package: "headwater", notes }
     }
@@ -88,7 +88,7 @@ impl Peer for Headwater {
                 Pause::Yield => WaitStrategy::Yield,
             };
             let builder = broker.memory_topic::<u64>(name).capacity(CAPACITY).wait_strategy(wait);
-            // A topic with a single producer is always dense.
+            // A single-producer topic always uses the dense slot layout.
             let builder = match self.0 {
                 Way::Stamped => builder.layout(Layout::Stamped),
                 Way::Default | Way::Prefetch | Way::Queue => builder.single_producer(),
@@ -124,11 +124,11 @@ impl<T: Payload> Producer<T> for Writer<T> {
     }
 }
 
-/// A value with the calls that are made for its type.
+/// Selects the best Headwater send and receive calls for a payload type.
 pub(crate) trait SendsAll: Sized {
     fn send_all(writer: &mut Writer<Self>, batch: &mut Vec<Self>) -> Result<()>;
 
-    /// Waits for a value and shows it.
+    /// Waits for a value and passes it to `see`.
     fn receive(reader: &mut Reader<Self>, see: &mut impl FnMut(&Self)) -> std::result::Result<(), RecvError>;
 }
 
@@ -182,7 +182,7 @@ struct Taking<T> {
 }
 
 impl<T> Taking<T> {
-    /// As many as a topic's poll lends.
+    /// Maximum values per `take_batch`, equal to the maximum of a topic's `poll`.
     const MAX: usize = 256;
 }
 
@@ -199,7 +199,7 @@ impl<T: Payload> Consumer<T> for Taking<T> {
     }
 }
 
-/// Whether there may be more; only the end is no error.
+/// Converts a receive result into whether the stream continues. `Closed` gives false, and any other error is returned.
 fn goes_on<R>(received: std::result::Result<R, RecvError>) -> Result<bool> {
     match received {
         Ok(_) => Ok(true),

@@ -1,4 +1,4 @@
-//! Channels and rings between the threads of one process: the workloads F to N, and who does them.
+//! Workloads F to N: channels and rings between the threads of one process.
 
 mod payload;
 mod harness;
@@ -21,12 +21,12 @@ pub(crate) use payload::PayloadKind;
 pub(crate) use rally::{Pause, Rally};
 pub(crate) use stream::{LOST, Stream};
 
-/// One workload in memory with its parameters.
+/// One in-memory workload with its parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cell {
-    /// F to M.
+    /// Workloads F to M: throughput.
     Stream(Stream),
-    /// N.
+    /// Workload N: ping-pong latency.
     Rally(Rally),
 }
 
@@ -40,12 +40,12 @@ impl fmt::Display for Cell {
 }
 
 impl Cell {
-    /// Reads what `Display` writes, cut into words.
+    /// Parses the words of the `Display` output.
     pub(crate) fn parse(words: &[&str]) -> Result<Self> {
         match words {
             ["stream", words @ ..] => Ok(Cell::Stream(Stream::parse(words)?)),
             ["rally", words @ ..] => Ok(Cell::Rally(Rally::parse(words)?)),
-            _ => Err(format!("`{}` is not a cell in memory", words.join(" ")).into()),
+            _ => Err(format!("cannot parse the in-memory cell `{}`", words.join(" ")).into()),
         }
     }
 }

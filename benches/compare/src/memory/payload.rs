@@ -1,27 +1,27 @@
-//! The values that go through the rings.
+//! The value types that the in-memory workloads send.
 
 use std::sync::Arc;
 
 use crate::harness::Result;
 use crate::memory::peers;
 
-/// A value with a number in it, by which a reader proves that it saw the value.
+/// A value that carries a number, which the reader sums to prove that it received the value.
 ///
-/// The traits of the adapters among the bounds are for calls that exist only for `Copy` types.
+/// The adapter traits among the bounds let a peer use calls that exist only for `Copy` types.
 pub(crate) trait Payload: Clone + Send + Sync + Unpin + 'static + peers::CopiesInto + OwnPayload {
-    /// What [`sum`](Payload::sum) makes of the number 1.
+    /// The result of [`sum`](Payload::sum) for the value with number 1.
     const WEIGHT: u64;
 
     fn of(number: u64) -> Self;
 
-    /// Reads all of the value: nobody is credited for bytes that were not touched. Equals `number * WEIGHT`.
+    /// Returns `number * WEIGHT`. Reads the whole value, so that no peer gets credit for untouched bytes.
     fn sum(&self) -> u64;
 }
 
 #[cfg(feature = "memory")]
 pub(crate) use crate::memory::headwater::SendsAll as OwnPayload;
 
-/// Stands for the bound of Headwater's adapter when it is not compiled.
+/// Placeholder for the bound of Headwater's adapter when the `memory` feature is off.
 #[cfg(not(feature = "memory"))]
 pub(crate) trait OwnPayload {}
 #[cfg(not(feature = "memory"))]
@@ -29,7 +29,7 @@ impl<T> OwnPayload for T {}
 
 /// A cache line of plain data.
 pub(crate) type Line = [u64; 8];
-/// A kilobyte on the heap, of which only the pointer moves.
+/// A kilobyte on the heap. Only the pointer passes through the ring.
 pub(crate) type Page = Arc<[u8; 1024]>;
 
 impl Payload for u64 {
@@ -76,7 +76,7 @@ impl Payload for Page {
     }
 }
 
-/// A payload as a parameter of a cell.
+/// The payload type that a cell uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PayloadKind {
     Word,
@@ -87,7 +87,7 @@ pub(crate) enum PayloadKind {
 impl PayloadKind {
     const ALL: [PayloadKind; 3] = [PayloadKind::Word, PayloadKind::Line, PayloadKind::Page];
 
-    /// The name on a child's command line.
+    /// Returns the name used on a child's command line.
     pub(crate) fn name(self) -> &'static str {
         match self {
             PayloadKind::Word => "word",
@@ -96,7 +96,7 @@ impl PayloadKind {
         }
     }
 
-    /// The name in the tables.
+    /// Returns the name used in the tables.
     pub(crate) fn title(self) -> &'static str {
         match self {
             PayloadKind::Word => "u64",
@@ -109,7 +109,7 @@ impl PayloadKind {
         Self::ALL
             .into_iter()
             .find(|kind| kind.name() == name)
-            .ok_or_else(|| format!("payload `{name}` is none of word, line, page").into())
+            .ok_or_else(|| format!("unknown payload `{name}`; choose word, line or page").into())
     }
 }
 
@@ -118,7 +118,7 @@ mod tests {
     use super::{Line, Page, Payload};
 
     #[test]
-    fn the_sum_of_a_value_is_its_number_times_its_weight() {
+    fn payload_sum_equals_number_times_weight() {
         fn check<T: Payload>() {
             for number in [0, 1, 7 << 40 | 12_345, u64::MAX] {
                 assert_eq!(T::of(number).sum(), number.wrapping_mul(T::WEIGHT), "number {number}");

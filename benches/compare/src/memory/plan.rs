@@ -1,4 +1,4 @@
-//! The tasks in memory: F to M are streams, each with a shape of its own; N is the rally.
+//! The in-memory tasks: throughput for each topology (F to M), and ping-pong latency (N).
 
 use crate::cell::{self, P50, P99, P999, RATE};
 use crate::harness::Calls;
@@ -12,7 +12,7 @@ struct Shape {
     producers: usize,
     groups: usize,
     members: usize,
-    /// Run with every payload; with `u64` only if not.
+    /// Whether to run the topology with every payload type, rather than only `u64`.
     every_payload: bool,
 }
 

@@ -1,4 +1,5 @@
-//! N: two threads hand one value to and fro over two channels; the time one way is half a round trip.
+//! Workload N, ping-pong: two threads pass one value back and forth over two channels. The one-way latency is half a
+//! round trip.
 
 use std::fmt;
 use std::thread;
@@ -15,25 +16,27 @@ pub(crate) struct Rally {
     pub(crate) run_ms: u64,
 }
 
-/// What a thread does while the value is on the other side.
+/// The way a thread waits for the value to return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pause {
     /// The peer's blocking receive, which parks after whatever spinning it does first.
     Park,
-    /// The peer's spinning or yielding receive, else its try with the common backoff: the core is never given up.
+    /// The peer's spinning or yielding receive, or else its non-blocking receive with the shared backoff. The thread
+    /// never parks.
     Yield,
 }
 
-/// Room in each of the two channels. Only one value is under way, but a channel of one slot would be another kind.
+/// Capacity of each channel. Only one value is in flight, but some peers use a different implementation for a capacity
+/// of 1.
 pub(crate) const CAPACITY: usize = 1024;
 
 const WARM_UP: Duration = Duration::from_millis(50);
-/// More round trips than fit into a second at 100 ns each, so that the list of times never grows.
+/// Preallocated number of samples: more than one second's worth at 100 ns per round trip, so the vector never grows.
 const TRIPS_MAX: usize = 12_000_000;
-/// Ends the rally.
+/// Sentinel value that stops the echo thread.
 const STOP: u64 = u64::MAX;
 
-/// Plays with the ends of the channel `there` and of the channel `back`.
+/// Measures round trips over the channels `there` and `back`, and returns the percentiles of the one-way latency.
 pub(crate) fn run(
     there: (impl Producer<u64>, impl Consumer<u64>),
     back: (impl Producer<u64>, impl Consumer<u64>),
@@ -45,19 +48,20 @@ pub(crate) fn run(
     let (trips, echoed) = thread::scope(|scope| {
         let echo = scope.spawn(move || cores.take(1).and_then(|()| echo(far_in, far_out)));
         let trips = throw_and_catch(out, home, run);
-        (trips, echo.join().unwrap_or_else(|_| Err("the echo panicked".into())))
+        (trips, echo.join().unwrap_or_else(|_| Err("the echo thread panicked".into())))
     });
     let mut trips = trips?;
     echoed?;
     if trips.is_empty() {
-        return Err("not one round trip".into());
+        return Err("no round trip completed".into());
     }
     trips.sort_unstable();
     let one_way = |share: f64| f64::from(trips[((trips.len() - 1) as f64 * share) as usize]) / 2.0 / 1e9;
     Ok(vec![(P50, one_way(0.5)), (P99, one_way(0.99)), (P999, one_way(0.999))])
 }
 
-/// The times of the round trips in nanoseconds. Lets go of both ends however it ends, so that the echo ends, too.
+/// Sends values and returns their round-trip times in nanoseconds. Both handles are dropped on return, so the echo
+/// thread also stops after an error.
 fn throw_and_catch(mut out: impl Producer<u64>, mut home: impl Consumer<u64>, run: Duration) -> Result<Vec<u32>> {
     let mut trips: Vec<u32> = Vec::with_capacity(TRIPS_MAX);
     let start = Instant::now();
@@ -69,7 +73,7 @@ fn throw_and_catch(mut out: impl Producer<u64>, mut home: impl Consumer<u64>, ru
         home.receive(&mut |value| caught = Some(*value))?;
         let trip = thrown.elapsed();
         if caught != Some(number) {
-            return Err(format!("threw {number} and caught {caught:?}").into());
+            return Err(format!("sent {number} but received {caught:?}").into());
         }
         if thrown.duration_since(start) >= WARM_UP {
             trips.push(u32::try_from(trip.as_nanos()).unwrap_or(u32::MAX));
@@ -84,12 +88,12 @@ fn echo(mut far_in: impl Consumer<u64>, mut far_out: impl Producer<u64>) -> Resu
     loop {
         let mut caught = None;
         if !far_in.receive(&mut |value| caught = Some(*value))? {
-            return Err("the channel ended before the rally".into());
+            return Err("the channel closed before the stop value arrived".into());
         }
         match caught {
             Some(STOP) => return Ok(()),
             Some(value) => far_out.send(value)?,
-            None => return Err("received without a value".into()),
+            None => return Err("the receive call succeeded without a value".into()),
         }
     }
 }
@@ -100,7 +104,7 @@ impl Rally {
     }
 
     pub(crate) fn parse(words: &[&str]) -> Result<Self> {
-        let [pause, run_ms] = words else { return Err(format!("`{}` is not a rally", words.join(" ")).into()) };
+        let [pause, run_ms] = words else { return Err(format!("invalid ping-pong cell `{}`", words.join(" ")).into()) };
         let pause = match *pause {
             "park" => Pause::Park,
             "yield" => Pause::Yield,
@@ -155,14 +159,14 @@ mod tests {
     }
 
     #[test]
-    fn a_rally_takes_time() {
-        let figures = run(channel(0), channel(0), Duration::from_millis(10)).expect("nothing goes wrong");
+    fn ping_pong_reports_positive_median_latency() {
+        let figures = run(channel(0), channel(0), Duration::from_millis(10)).expect("the ping-pong failed");
         assert!(figures.iter().any(|(name, seconds)| *name == P50 && *seconds > 0.0), "{figures:?}");
     }
 
     #[test]
-    fn a_value_that_changes_on_the_way_fails_the_cell() {
-        let error = run(channel(0), channel(1), Duration::from_millis(10)).expect_err("1 comes back for 0");
-        assert!(error.to_string().contains("threw 0 and caught Some(1)"), "{error}");
+    fn ping_pong_fails_when_value_is_altered() {
+        let error = run(channel(0), channel(1), Duration::from_millis(10)).expect_err("an altered value passed");
+        assert!(error.to_string().contains("sent 0 but received Some(1)"), "{error}");
     }
 }

@@ -1,4 +1,5 @@
-//! F to M: producers send as fast as they can to groups of consumers; every group sees every value once.
+//! Workloads F to M, throughput: producers send at full speed to groups of consumers, and every group receives every
+//! value once.
 
 use std::fmt;
 use std::panic::{self, AssertUnwindSafe};
@@ -15,7 +16,7 @@ use crate::memory::payload::{Line, Page, Payload, PayloadKind};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stream {
     pub(crate) producers: usize,
-    /// Each group sees every value; its members share them.
+    /// Number of groups. Each group receives every value, and delivers it to one of its members.
     pub(crate) groups: usize,
     pub(crate) members: usize,
     pub(crate) payload: PayloadKind,
@@ -24,16 +25,16 @@ pub(crate) struct Stream {
     pub(crate) run_ms: u64,
 }
 
-/// The share of the values that a group did not see, because they were overwritten.
+/// Name of the measurement for the fraction of values that were overwritten before a group read them.
 pub(crate) const LOST: &str = "lost";
 /// Values in a batch.
 pub(crate) const BATCH: usize = 64;
 
-/// Producers warm up so long before the clock starts.
+/// Time that producers run before the measurement starts.
 const WARM_UP: Duration = Duration::from_millis(50);
-/// Numbers of different producers never meet.
+/// Bit position of the producer ID in a value's number, which keeps the numbers of different producers distinct.
 const PRODUCER_SHIFT: u32 = 48;
-/// Values between two looks at the clock: a look costs as much as a dozen values of the fastest.
+/// Values sent between clock reads. One read costs as much as a dozen sends with the fastest peer.
 const LOOKS_EVERY: usize = 1024;
 
 impl Stream {
@@ -46,15 +47,15 @@ impl Stream {
         }
     }
 
-    /// Runs the workload over ends that the peer has made: one for each producer, and for each member of each group.
+    /// Runs the workload on the peer's handles: one per producer, and one per member of each group.
     pub(crate) fn run<T: Payload>(
         &self,
         producers: Vec<impl Producer<T>>,
         groups: Vec<Vec<impl Consumer<T>>>,
     ) -> Result<Figures> {
-        assert_eq!(producers.len(), self.producers, "a producer for each thread");
-        assert_eq!(groups.len(), self.groups, "a list for each group");
-        assert!(groups.iter().all(|members| members.len() == self.members), "a consumer for each member");
+        assert_eq!(producers.len(), self.producers, "wrong number of producers");
+        assert_eq!(groups.len(), self.groups, "wrong number of groups");
+        assert!(groups.iter().all(|members| members.len() == self.members), "wrong number of members in a group");
         let cores = &Cores::for_threads(self.producers + self.groups * self.members)?;
         let start_line = &Barrier::new(self.producers);
         let (sent, seen) = thread::scope(|scope| {
@@ -89,8 +90,8 @@ impl Stream {
         self.figures::<T>(&sent?, &seen?)
     }
 
-    /// One producer: warms up, waits for the others, sends. Passes the line even when the peer fails or panics, so
-    /// that nobody waits for ever.
+    /// Runs one producer: warms up, waits at the start barrier and sends. It reaches the barrier even if the peer fails
+    /// or panics, so the other threads cannot deadlock.
     fn produce<T: Payload>(
         &self,
         id: u64,
@@ -111,7 +112,7 @@ impl Stream {
         Ok(Sent { start, first, timed: source.next - warmed, in_all: source.next - first })
     }
 
-    /// Sends for `run`.
+    /// Sends values until `run` has elapsed.
     fn pump<T: Payload>(&self, producer: &mut impl Producer<T>, source: &mut Source<T>, run: Duration) -> Result<()> {
         let start = Instant::now();
         while start.elapsed() < run {
@@ -148,7 +149,8 @@ impl Stream {
         Ok(Seen { end: Instant::now(), values, sum, lost: consumer.lost() })
     }
 
-    /// Checks that every group saw every value once, and gives the rate of what a group saw.
+    /// Checks that every group received every value once or reported it as lost. Returns the receive rate per group and
+    /// the lost fraction.
     fn figures<T: Payload>(&self, sent: &[Sent], seen: &[Seen]) -> Result<Figures> {
         let in_all: u64 = sent.iter().map(|sent| sent.in_all).sum();
         let expected = sent.iter().fold(0_u64, |sum, sent| sum.wrapping_add(sent.numbers())).wrapping_mul(T::WEIGHT);
@@ -161,8 +163,8 @@ impl Stream {
                 return Err(format!("a group saw {in_all} values, but not the ones that were sent").into());
             }
         }
-        let start = sent.iter().map(|sent| sent.start).min().ok_or("nobody sent anything")?;
-        let end = seen.iter().map(|seen| seen.end).max().ok_or("nobody saw anything")?;
+        let start = sent.iter().map(|sent| sent.start).min().ok_or("the cell has no producers")?;
+        let end = seen.iter().map(|seen| seen.end).max().ok_or("the cell has no consumers")?;
         let timed: u64 = sent.iter().map(|sent| sent.timed).sum();
         let lost: u64 = seen.iter().map(|seen| seen.lost).sum();
         let lost_share = lost as f64 / (in_all * seen.len() as u64) as f64;
@@ -172,7 +174,7 @@ impl Stream {
 
     pub(crate) fn parse(words: &[&str]) -> Result<Self> {
         let [producers, groups, members, payload, capacity, calls, run_ms] = words else {
-            return Err(format!("`{}` is not a stream", words.join(" ")).into());
+            return Err(format!("cannot parse the stream cell `{}`", words.join(" ")).into());
         };
         Ok(Stream {
             producers: producers.parse()?,
@@ -201,7 +203,7 @@ impl fmt::Display for Stream {
     }
 }
 
-/// An endless supply of values.
+/// A generator of consecutively numbered values.
 struct Source<T> {
     /// The number of the next value.
     next: u64,
@@ -209,7 +211,7 @@ struct Source<T> {
 }
 
 impl<T: Payload> Source<T> {
-    /// The next values as a program has them that has just made them: in a `Vec`, whose memory is used again.
+    /// Generates the next batch into a reused `Vec`, as an application would.
     fn batch(&mut self) -> &mut Vec<T> {
         self.batch.clear();
         self.batch.extend((self.next..self.next + BATCH as u64).map(T::of));
@@ -218,26 +220,26 @@ impl<T: Payload> Source<T> {
     }
 }
 
-/// What one producer did.
+/// The result of one producer.
 struct Sent {
     start: Instant,
-    /// The number of its first value.
+    /// The number of the producer's first value.
     first: u64,
-    /// Values sent after the line.
+    /// Values sent during the measurement.
     timed: u64,
-    /// Those and the ones of the warm-up.
+    /// Values sent in total, including the warm-up.
     in_all: u64,
 }
 
 impl Sent {
-    /// The sum of the numbers `first..first + in_all`.
+    /// Returns the wrapping sum of the numbers `first..first + in_all`.
     fn numbers(&self) -> u64 {
         let ramp = u128::from(self.in_all) * u128::from(self.in_all.saturating_sub(1)) / 2;
         self.first.wrapping_mul(self.in_all).wrapping_add(ramp as u64)
     }
 }
 
-/// What one consumer, or a group of them, saw.
+/// The values received by one consumer, or by one group.
 struct Seen {
     end: Instant,
     values: u64,
@@ -245,7 +247,7 @@ struct Seen {
     lost: u64,
 }
 
-/// A group saw what its members saw.
+/// Combines the results of a group's members.
 impl FromIterator<Seen> for Seen {
     fn from_iter<I: IntoIterator<Item = Seen>>(members: I) -> Self {
         members
@@ -264,9 +266,9 @@ fn joined<T>(thread: ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
     thread.join().unwrap_or_else(|_| Err("a thread panicked".into()))
 }
 
-/// A panic inside `work` becomes an error; its message is on standard error.
+/// Runs `work` and converts a panic into an error. The panic message goes to standard error.
 fn or_panicked<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
-    // What `work` leaves half done is not looked at again: the cell has failed.
+    // Unwind safety does not matter: after a panic the cell has failed and its state is discarded.
     panic::catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|_| Err("a thread panicked".into()))
 }
 
@@ -281,7 +283,7 @@ mod tests {
     use crate::memory::PayloadKind;
     use crate::memory::harness::{Consumer, Producer};
 
-    /// Sends each value to one channel a group, but for those that `keep` does not want.
+    /// A test producer with one channel per group. `keep` can drop or alter each value.
     struct Faulty {
         groups: Vec<mpsc::SyncSender<u64>>,
         keep: fn(u64) -> Option<u64>,
@@ -322,27 +324,27 @@ mod tests {
     }
 
     #[test]
-    fn a_channel_that_delivers_every_value_once_to_every_group_passes() {
+    fn stream_passes_when_every_value_arrives_once() {
         for calls in [Calls::Single, Calls::Batch] {
-            let figures = run(Some, calls).expect("nothing was lost");
+            let figures = run(Some, calls).expect("a correct channel failed the check");
             assert!(figures.iter().any(|(name, rate)| *name == RATE && *rate > 0.0), "{figures:?}");
         }
     }
 
     #[test]
-    fn a_channel_that_loses_a_value_gets_no_figure() {
-        let error = run(|value| (value != 7).then_some(value), Calls::Single).expect_err("value 7 is gone");
+    fn stream_fails_when_a_value_is_lost() {
+        let error = run(|value| (value != 7).then_some(value), Calls::Single).expect_err("a lost value passed");
         assert!(error.to_string().contains("lost 0 of"), "{error}");
     }
 
     #[test]
-    fn a_channel_that_delivers_another_value_gets_no_figure() {
-        let error = run(|value| Some(if value == 7 { 8 } else { value }), Calls::Batch).expect_err("8 came twice");
+    fn stream_fails_when_a_value_is_altered() {
+        let error = run(|value| Some(if value == 7 { 8 } else { value }), Calls::Batch).expect_err("an altered value passed");
         assert!(error.to_string().contains("not the ones"), "{error}");
     }
 
     #[test]
-    fn a_producer_that_panics_fails_the_cell_and_stops_nobody() {
-        run(|_| panic!("asked to panic"), Calls::Single).expect_err("every send panics");
+    fn producer_panic_fails_stream_without_deadlock() {
+        run(|_| panic!("deliberate test panic"), Calls::Single).expect_err("the cell passed despite a panic");
     }
 }

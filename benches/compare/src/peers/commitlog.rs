@@ -1,4 +1,5 @@
-//! commitlog: segments written with `write`, an index entry per message in a growing map.
+//! Log adapter for commitlog, which writes segments with `write` and keeps one index entry per message in a growing
+//! memory map.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -11,11 +12,11 @@ use crate::harness::{Batch, Calls, Card, Level, Log, Peer, Producer, Result, Syn
 
 pub(crate) struct Commitlog;
 
-/// Bytes asked for in one read; the crate's own bulk example takes 10 KiB, more is faster.
+/// Bytes per read. The crate's bulk example uses 10 KiB, but larger reads are faster.
 const READ_BYTES: usize = 256 << 10;
 
 impl Peer for Commitlog {
-    /// `append` takes `&mut self`, `read` takes `&self`: the lock that its users write around it.
+    /// `append` takes `&mut self` and `read` takes `&self`, so concurrent users need an `RwLock`.
     type Log = RwLock<CommitLog>;
 
     fn card(&self) -> Card {
@@ -31,16 +32,16 @@ impl Peer for Commitlog {
             follows: true,
             returns_early: false,
             notes: &[
-                "one lock around the log; a follower polls and shares that lock",
-                "an index entry for every message; opening trusts it, verifies nothing, and repairs nothing after a \
-                 crash between segment and index",
+                "one lock around the log; a following reader polls and shares that lock",
+                "one index entry per message; opening trusts the index, verifies nothing, and does not repair a crash \
+                 between the segment write and the index write",
             ],
         }
     }
 
     fn open(&self, dir: &Path, level: Level, _calls: Calls) -> Result<Self::Log> {
         if level == Level::Synced {
-            return Err("commitlog has no sync".into());
+            return Err("commitlog does not support fsync".into());
         }
         Ok(RwLock::new(CommitLog::new(LogOptions::new(dir))?))
     }
@@ -77,7 +78,7 @@ impl Log for RwLock<CommitLog> {
     }
 }
 
-/// Hands on what one read gives; `None` at the log's end.
+/// Reads once from `next` and passes each record to `seen`. Returns `None` at the end of the log.
 fn read_some(
     log: &CommitLog,
     next: &mut Offset,
@@ -98,7 +99,7 @@ fn read_some(
 
 pub(crate) struct Appender<'a> {
     log: &'a RwLock<CommitLog>,
-    /// Encoded and checksummed outside the lock, kept to spare the allocation.
+    /// Reusable buffer in which records are encoded and checksummed outside the lock.
     messages: MessageBuf,
 }
 

@@ -1,4 +1,4 @@
-//! fjall: an LSM store; a log is a keyspace whose keys are big-endian sequence numbers.
+//! Log adapter for fjall, an LSM store. The log is a keyspace whose keys are big-endian sequence numbers.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -25,7 +25,7 @@ impl Peer for Fjall {
             returns_early: false,
             notes: &[
                 "a key-value store: it also sorts, indexes and compacts, and writes each record at least twice",
-                "a follower polls with a new range scan",
+                "a following reader polls with a new range scan",
                 "default settings",
             ],
         }
@@ -52,7 +52,7 @@ pub(crate) struct FjallLog {
 
 impl FjallLog {
     fn next_key(&self) -> [u8; 8] {
-        // Relaxed: only distinct keys are asked of it; fjall's own lock orders the writes.
+        // Relaxed: the keys only have to be distinct. fjall's own lock orders the writes.
         self.next.fetch_add(1, Ordering::Relaxed).to_be_bytes()
     }
 }

@@ -1,4 +1,4 @@
-//! khata-rs: Chronicle Queue's idea: one mapped file per day, stores through the map.
+//! Log adapter for khata-rs, which follows Chronicle Queue's design: one file per day, written through a memory map.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -10,7 +10,8 @@ use crate::harness::{Batch, Calls, Card, Level, Log, Peer, Producer, Result, Syn
 
 pub(crate) struct Khata;
 
-/// The whole of a day: a full file refuses appends until midnight. Sparse, so only what is written counts.
+/// Size of one day's file. A full file rejects appends until midnight. The file is sparse, so unused space costs
+/// nothing.
 const FILE_BYTES: usize = 8 << 30;
 
 impl Peer for Khata {
@@ -27,19 +28,20 @@ impl Peer for Khata {
             follows: true,
             returns_early: false,
             notes: &[
-                "one file a day with a size fixed beforehand (here 8 GiB): a full one refuses until midnight",
-                "one producer by design: more share a lock around `write`; syncs run outside it",
-                "CRC-16 is off by default and on here; the queue's reader does not look at it",
-                "recovery walks every record's header",
+                "one fixed-size file per day (8 GiB here); a full file rejects appends until midnight",
+                "designed for one producer; here several share a lock around `write`, and sync outside it",
+                "CRC-16 is off by default and on here; the queue's reader does not verify it",
+                "recovery scans every record's header",
             ],
         }
     }
 
     fn open(&self, dir: &Path, level: Level, _calls: Calls) -> Result<KhataLog> {
         let queue = Queue::new(dir).block_size(FILE_BYTES).checksums(true).build()?;
-        // The queue lives as long as the cell's process. Closing it would sync gigabytes that nobody waits for.
+        // Leak the queue. Closing it would sync gigabytes that the benchmark does not need.
         let queue = Box::leak(Box::new(queue));
-        // A first writer opens the file: threads that did so at once would get a mapping and a tail each.
+        // Open the file with a first writer. Threads that opened it concurrently would each get their own mapping and
+        // tail.
         std::mem::forget(queue.writer()?);
         Ok(KhataLog { queue, pen: Mutex::new(()), level })
     }
@@ -47,7 +49,7 @@ impl Peer for Khata {
 
 pub(crate) struct KhataLog {
     queue: &'static Queue,
-    /// Held while a record is written: the store takes one writer at a time.
+    /// Lock held while writing a record, because the store supports only one writer at a time.
     pen: Mutex<()>,
     level: Level,
 }
@@ -56,7 +58,7 @@ impl Log for KhataLog {
     type Producer<'a> = Appender<'a>;
 
     fn producer(&self) -> Result<Appender<'_>> {
-        // Leaked as the queue is: dropping a writer syncs the whole map.
+        // Leak the writer, because dropping it syncs the whole memory map.
         Ok(Appender { log: self, writer: Box::leak(Box::new(self.queue.writer()?)) })
     }
 
@@ -107,7 +109,7 @@ impl Producer for Appender<'_> {
     }
 
     fn send_batch(&mut self, batch: Batch<'_>) -> Result<()> {
-        // Its store has a batch call, its queue has none: the queue is what rolls from day to day.
+        // Only khata's low-level store has a batch call. Its queue, which rolls the daily files, has none.
         let pen = self.log.pen.lock();
         for record in batch.records() {
             self.writer.write(record)?;

@@ -1,4 +1,4 @@
-//! The peers, each in its own file: one adapter, and what its source says about its promises.
+//! Adapters for the log peers, one per file. Each also describes the guarantees found in the peer's source code.
 
 mod commitlog;
 mod fjall;
@@ -16,7 +16,7 @@ use crate::harness::{Card, Level, Peer, Result, Synced};
 use crate::headwater::{Headwater, Way};
 use crate::plan::{Task, Topic};
 
-/// A peer whose log type is forgotten, so that all fit in one list.
+/// Erases the type of a log peer, so that all peers fit in one list.
 impl<P: Peer> Contender for P {
     fn label(&self) -> Label {
         let card = self.card();
@@ -47,23 +47,24 @@ fn fit(task: &Task, card: &Card) -> Fit {
     }
 }
 
-/// Whether the row belongs into the task's table: a call that returns early is an append one by one without sync.
+/// Returns whether the peer gets a row in the task's table. A call that returns early gets one only for single unsynced
+/// appends.
 fn has_place(task: &Task, card: &Card) -> bool {
     let is_single = matches!(task.cells.first(), Some(Cell::Append { level: Level::Appended, batch: 1, .. }));
     is_single || !card.returns_early
 }
 
-/// Why the peer is not asked to do the task.
+/// Returns the reason why the peer cannot run the task, if there is one.
 fn excuse(task: &Task, card: &Card) -> Option<&'static str> {
     match (task.cells.first()?, &card.synced) {
         (Cell::Append { level: Level::Appended, .. }, _) if card.appended.is_none() => Some("every append is synced"),
         (Cell::Append { level: Level::Synced, .. }, Synced::Never(why)) => Some(why),
-        (Cell::Tail { .. }, _) if !card.follows => Some("cannot be followed"),
+        (Cell::Tail { .. }, _) if !card.follows => Some("cannot read a growing log"),
         _ => None,
     }
 }
 
-/// Where the record is, or what has synced it, when the append call returns.
+/// Returns the `on return` column: the location of the record when the append returns, or the call that fsynced it.
 fn on_return(task: &Task, card: &Card) -> &'static str {
     let synced = match card.synced {
         Synced::By(call) => call,
@@ -82,7 +83,7 @@ fn loops_over_batch(task: &Task, card: &Card) -> bool {
     }
 }
 
-/// All contenders in the order of the tables.
+/// Returns all log contenders, in table order.
 pub(crate) fn all() -> Vec<Box<dyn Contender>> {
     vec![
         Box::new(Headwater { way: Way::Waiting }),
@@ -106,11 +107,11 @@ mod tests {
     use crate::plan::{Scale, Topic, WORKLOADS, tasks};
 
     #[test]
-    fn a_call_that_returns_early_has_a_place_only_among_single_appends_without_sync() {
+    fn nowait_row_appears_only_for_single_unsynced_appends() {
         let (waiting, nowait) = (Headwater { way: Way::Waiting }, Headwater { way: Way::Nowait });
         let mut all = tasks(&Scale::QUICK, &BTreeSet::from_iter(WORKLOADS.chars()));
         all.retain(|task| task.topic == Topic::Log);
-        assert!(all.iter().all(|task| waiting.fit(task).is_run()), "a waiting append has a place everywhere");
+        assert!(all.iter().all(|task| waiting.fit(task).is_run()), "`send` is missing from a log table");
         let places: Vec<&str> = all
             .iter()
             .filter(|task| !matches!(nowait.fit(task), Fit::LeftOut))

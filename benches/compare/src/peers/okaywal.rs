@@ -1,4 +1,4 @@
-//! okaywal: a write-ahead log in the strict sense: what a checkpoint has passed is gone.
+//! Log adapter for okaywal, a pure write-ahead log that discards entries at each checkpoint.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -11,7 +11,8 @@ use crate::harness::{Batch, Calls, Card, Level, Log, Peer, Producer, Result, Syn
 
 pub(crate) struct Okaywal;
 
-/// Zero-filled ahead, so that a sync need not write the file's size: more than a run of B writes.
+/// Bytes to zero-fill in advance, so that an fsync does not have to update the file size. A run of workload B writes
+/// less than this.
 const PREALLOCATE_BYTES: u32 = 16 << 20;
 
 impl Peer for Okaywal {
@@ -28,11 +29,11 @@ impl Peer for Okaywal {
             follows: false,
             returns_early: false,
             notes: &[
-                "checkpoints are switched off, else 768 KiB is all it keeps; C reads by its checkpoint, \
-                 the one way to its entries",
+                "checkpoints are disabled, since it would otherwise keep only 768 KiB; C reads through a checkpoint, \
+                 the only way to access its entries",
                 "a batch is one entry with a chunk per record",
-                "recovery hands every entry to its user, who must read it: else recovery loses its place after the \
-                 first chunk and cuts off the rest",
+                "recovery passes every entry to the application, which must read it; otherwise recovery loses its \
+                 position after the first chunk and truncates the rest",
             ],
         }
     }
@@ -49,7 +50,7 @@ impl Peer for Okaywal {
 
 pub(crate) struct OkaywalLog {
     wal: WriteAheadLog,
-    /// What the checkpoint thread has read.
+    /// Receives the tally of the entries that the checkpoint thread has read.
     tallies: Mutex<mpsc::Receiver<io::Result<Tally>>>,
 }
 
@@ -85,21 +86,21 @@ impl Producer for &WriteAheadLog {
     }
 }
 
-/// Tallies the entries when a checkpoint hands them on.
+/// A `LogManager` that tallies the entries of each checkpoint.
 #[derive(Debug)]
 struct Reader {
     sender: mpsc::Sender<io::Result<Tally>>,
 }
 
 impl LogManager for Reader {
-    /// Reads the whole entry, as the crate's example does: an unread chunk is skipped twice, by the call and by its
-    /// drop, which would end the recovery there.
+    /// Reads the whole entry, as the crate's example does. okaywal skips an unread chunk twice, once in the call and
+    /// once on drop, which would end recovery early.
     fn recover(&mut self, entry: &mut Entry<'_>) -> io::Result<()> {
         tally_entry(entry, &mut Tally::default(), &mut Vec::new())
     }
 
     fn checkpoint_to(&mut self, _last: EntryId, entries: &mut SegmentReader, _wal: &WriteAheadLog) -> io::Result<()> {
-        // The log that waits for the tally may be gone; then nobody misses it.
+        // The receiving log may have been dropped, and then the tally is not needed.
         let _ = self.sender.send(tally_all(entries));
         Ok(())
     }

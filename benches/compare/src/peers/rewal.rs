@@ -1,4 +1,4 @@
-//! rewal: a queue in memory, drained by one writer thread into one file.
+//! Log adapter for rewal, in which one writer thread drains an in-memory queue into a single file.
 
 use std::path::Path;
 
@@ -22,10 +22,10 @@ impl Peer for Rewal {
             follows: false,
             returns_early: false,
             notes: &[
-                "A counts until its queue is drained into the file",
-                "B is `SyncMode::Batch`, `append`, `flush`; its flush returns also when the write or fsync has failed",
-                "one file for ever: no segments, no retention; opening checks all of it",
-                "a reader sees the file as it was when the reader was made, from the start: no following",
+                "A includes the time to drain its queue into the file",
+                "B is `SyncMode::Batch`, `append`, `flush`; its flush does not report a failed write or fsync",
+                "a single file without segments or retention; opening verifies the whole file",
+                "a reader starts at the beginning and cannot see records appended after it was created",
             ],
         }
     }
@@ -45,7 +45,7 @@ pub(crate) struct RewalLog {
 }
 
 impl RewalLog {
-    /// Waits for the writer thread, which has synced before it answers, if the log was opened so.
+    /// At `Level::Synced`, waits until the writer thread has fsynced the queued records.
     fn await_level(&self) -> Result<()> {
         match self.level {
             Level::Appended => Ok(()),

@@ -1,4 +1,4 @@
-//! SQLite by rusqlite, in WAL mode; a log is a table with an integer key.
+//! Log adapter for SQLite in WAL mode, through rusqlite. The log is a table with an integer key.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -27,8 +27,8 @@ impl Peer for Sqlite {
             returns_early: false,
             notes: &[
                 "WAL mode, `synchronous` NORMAL (A, C, D, E) or FULL (B), prepared statements, a transaction per batch",
-                "one connection behind a lock, since writers exclude each other anyway and would sleep to wait",
-                "a follower polls on its own connection",
+                "one connection behind a mutex, because SQLite serialises writers and would make them sleep",
+                "a following reader polls on its own connection",
             ],
         }
     }
@@ -38,7 +38,7 @@ impl Peer for Sqlite {
         let connection = Connection::open(&path)?;
         let mode: String = connection.pragma_update_and_check(None, "journal_mode", "WAL", |row| row.get(0))?;
         if mode != "wal" {
-            return Err(format!("SQLite gave journal mode {mode} for wal").into());
+            return Err(format!("cannot enable WAL mode: SQLite chose {mode}").into());
         }
         let synchronous = match level {
             Level::Appended => "NORMAL",

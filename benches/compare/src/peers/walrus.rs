@@ -1,4 +1,5 @@
-//! walrus-rust: 10 MiB blocks in 1000 MiB files, a 64-byte header per entry, `pwrite` and io_uring.
+//! Log adapter for walrus-rust, which stores 10 MiB blocks in 1000 MiB files, adds a 64-byte header to each entry, and
+//! writes with `pwrite` and io_uring.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -11,11 +12,11 @@ use crate::harness::{Batch, Calls, Card, Level, Log, Peer, Producer, Result, Syn
 pub(crate) struct WalrusRust;
 
 const TOPIC: &str = "log";
-/// A batch read returns at most so many entries, however many bytes were asked for (and read).
+/// Maximum number of entries that a batch read returns, however many bytes it was asked for and has read.
 const READ_ENTRIES_MAX: usize = 2000;
-/// The header before each entry.
+/// Size of the header before each entry.
 const PREFIX_BYTES: usize = 64;
-/// Enough to see one entry and learn its length.
+/// Size of the first read, which only has to return one entry to reveal the record length.
 const PEEK_BYTES: usize = 64 << 10;
 
 impl Peer for WalrusRust {
@@ -32,23 +33,23 @@ impl Peer for WalrusRust {
             follows: true,
             returns_early: false,
             notes: &[
-                "`SyncEach` for B one by one, `NoFsync` for all else; the append that fills a 10 MiB block fsyncs it",
+                "`SyncEach` for single appends in B, otherwise `NoFsync`; the append that fills a 10 MiB block fsyncs it",
                 "its batch call always syncs and sets up an io_uring each time: A loops over single appends instead",
-                "errors and short counts of its pwrite are ignored",
-                "its batch read can skip the rest of a block; the adapter asks for byte counts at which it does not",
+                "it ignores errors and short writes from pwrite",
+                "its batch read can skip the rest of a block; the adapter uses read sizes that avoid this",
                 "a 100 B record takes 164 B; opening reads and checks everything",
             ],
         }
     }
 
     fn open(&self, dir: &Path, level: Level, calls: Calls) -> Result<WalrusLog> {
-        // It takes its directory from the environment only; the parent process has set it.
+        // walrus-rust reads its directory only from the environment, which the parent process has set.
         if std::env::var_os("WALRUS_DATA_DIR").is_none_or(|set| set != dir.as_os_str()) {
             return Err("WALRUS_DATA_DIR is not the cell's directory".into());
         }
         let schedule = match (level, calls) {
             (Level::Synced, Calls::Single) => FsyncSchedule::SyncEach,
-            // A batch is synced as a whole whatever the schedule; `SyncEach` would also sync each of its entries.
+            // A batch is always fsynced as a whole. `SyncEach` would additionally fsync each of its entries.
             (Level::Synced, Calls::Batch) | (Level::Appended, _) => FsyncSchedule::NoFsync,
         };
         // `StrictlyAtOnce` would fsync the consumer's position at every read.
@@ -63,11 +64,11 @@ pub(crate) struct WalrusLog {
 }
 
 impl WalrusLog {
-    /// The next entries.
+    /// Reads the next entries.
     ///
-    /// It asks for the bytes of exactly as many entries as one read returns. Fewer bytes are not safe: a read that
-    /// ends inside the last full block goes on at the block being written and never returns what lies between.
-    /// (`read_next` is no way out: at the tail it fsyncs its position at every call.)
+    /// The read size is exactly that of `READ_ENTRIES_MAX` entries. A smaller size is unsafe: a read that ends inside
+    /// the last full block continues at the active block and skips the entries in between. `read_next` is no
+    /// alternative, because at the tail it fsyncs its position on every call.
     fn read_some(&self, record_bytes: &mut usize) -> io::Result<Vec<Entry>> {
         if *record_bytes == 0 {
             let peeked = self.walrus.batch_read_for_topic(TOPIC, PEEK_BYTES, false)?;
@@ -118,7 +119,7 @@ impl Producer for &WalrusLog {
     }
 
     fn send_batch(&mut self, batch: Batch<'_>) -> Result<()> {
-        // Its batch call always syncs.
+        // The batch call of walrus-rust always fsyncs, so unsynced batches use single appends.
         match self.level {
             Level::Appended => batch.records().try_for_each(|record| self.send(record)),
             Level::Synced => {

@@ -1,4 +1,4 @@
-//! The queues, in the order of the tables.
+//! The list of work queue contenders, in table order.
 
 use std::path::Path;
 
@@ -18,7 +18,7 @@ pub(crate) fn all() -> Vec<Box<dyn Contender>> {
     ]
 }
 
-/// A peer whose types are forgotten, so that all fit in one list.
+/// Adapter from a queue `Peer` to the type-erased `Contender`.
 struct AsQueue<P>(P);
 
 impl<P: Peer> Contender for AsQueue<P> {
@@ -40,7 +40,7 @@ impl<P: Peer> Contender for AsQueue<P> {
     fn run(&self, cell: &cell::Cell, dir: &Path) -> Result<Figures> {
         match cell {
             cell::Cell::Queue(cell) => cell.measure(&self.0, dir),
-            _ => Err("a queue only does the work of queues".into()),
+            _ => Err("a queue peer can only run queue workloads".into()),
         }
     }
 

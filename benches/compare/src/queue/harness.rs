@@ -1,4 +1,4 @@
-//! What a work queue must offer to be measured.
+//! The traits that a work queue must implement to be measured.
 
 use std::path::Path;
 
@@ -10,34 +10,35 @@ pub(crate) trait Peer: Sync {
 
     fn card(&self) -> Card;
 
-    /// Opens or creates the queue in `dir`, whose acks return at `level`.
+    /// Opens or creates the queue in `dir`. Its acks return once they have reached `level`.
     fn open(&self, dir: &Path, level: Level) -> Result<Self::Queue>;
 }
 
-/// An open queue; shared by the workers.
+/// An open queue, shared by the workers.
 ///
-/// A job that was taken is nobody else's for 30 s, and its deliveries are counted; then it comes back. An ack counts
-/// only if its job has not come back meanwhile, and says so if it has.
+/// Taking a job hides it from other workers for 30 s and increments its delivery count. After that time the job is
+/// redelivered, and a late ack must return an error.
 pub(crate) trait Queue: Sync {
-    /// Adds jobs. At `Level::Synced` they and all before them are on the disk when it returns, in their place.
+    /// Adds jobs. With `Level::Synced`, returns once these and all earlier jobs are durable in their final location.
     fn send(&self, jobs: Batch<'_>, level: Level) -> Result<()>;
 
-    /// Takes a job, shows it to `tally`, and acks it. Returns how many there were: 0 or 1.
+    /// Takes one job, adds it to `tally` and acks it. Returns the number of jobs processed, 0 or 1.
     fn serve_one(&self, tally: &mut Tally) -> Result<usize>;
 
-    /// The same for up to `max` jobs at once, with one ack for all. Returns how many there were.
+    /// Takes up to `max` jobs, adds them to `tally` and acks them in one call. Returns the number of jobs processed.
     fn serve_batch(&self, max: usize, tally: &mut Tally) -> Result<usize>;
 }
 
-/// What a reader of the tables must know about a queue.
+/// A queue peer's name, durability and caveats, as shown in the tables.
 pub(crate) struct Card {
     /// The name in the tables and on the command line.
     pub(crate) name: &'static str,
-    /// The name in `Cargo.lock`, where the version is taken from.
+    /// The package name in `Cargo.lock`, used to look up the version.
     pub(crate) package: &'static str,
-    /// Where an ack is when it returns at `Level::Appended`.
+    /// Location of an ack when the call returns at `Level::Appended`.
     pub(crate) appended: &'static str,
-    /// What has made it durable at `Level::Synced`; none for a row that is only about the other level.
+    /// The system call that makes an ack durable at `Level::Synced`, or `None` if the peer is not measured at that
+    /// level.
     pub(crate) synced: Option<&'static str>,
     pub(crate) notes: &'static [&'static str],
 }

@@ -1,4 +1,4 @@
-//! Headwater's durable queue, by its public API only.
+//! Queue adapter for Headwater's durable queue. It uses only the public API.
 
 use std::path::Path;
 use std::time::Duration;
@@ -23,8 +23,8 @@ impl Peer for Headwater {
             notes: &[
                 "`Broker::queue` over a topic of one partition, default settings; `take` and `ack`, or `take_batch` and \
                  `ack_all`",
-                "a take is noted in the page cache in both levels: a crash may deliver again what nobody acked",
-                "jobs stay in the topic when they are done, for other groups, until its retention lets them go",
+                "a take is never fsynced, so unacked jobs may be redelivered after a crash",
+                "acked jobs stay in the topic for other groups until retention deletes them",
             ],
         }
     }

@@ -1,4 +1,4 @@
-//! Work queues: jobs that are taken and acked, each by itself. The workload O, and who does it.
+//! Workload O: durable work queues, whose jobs are taken and acked individually.
 
 mod harness;
 mod work;

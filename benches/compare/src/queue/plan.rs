@@ -1,4 +1,4 @@
-//! The tasks of queues: where acks are, how many workers, how many jobs at once.
+//! The work queue tasks: every combination of ack durability, worker count and batch size.
 
 use crate::cell::{self, RATE};
 use crate::harness::Level;
@@ -6,10 +6,10 @@ use crate::plan::{Column, Scale, Task, Topic, Unit};
 use crate::queue::Cell;
 
 const BATCH: usize = 100;
-/// So many jobs wait for each millisecond of a cell: more than any queue has done so far, but for batches, where a
-/// cell ends when all are done.
+/// Jobs queued per millisecond of run time. That exceeds every queue's rate for single jobs. A batch cell may run out
+/// of jobs, and then ends early.
 const PER_MS: u64 = 400;
-/// The same where each ack waits for the disk.
+/// Jobs queued per millisecond of run time when each single ack waits for an fsync.
 const PER_MS_SYNCED: u64 = 40;
 
 pub(crate) fn tasks(scale: &Scale) -> Vec<Task> {

@@ -1,7 +1,7 @@
-//! SQLite by rusqlite, with a table as a work queue: a job is a row, which goes when it is acked.
+//! Queue adapter for SQLite, through rusqlite. A job is a row, and an ack deletes the row.
 //!
-//! Tried and slower: an index on the time when a job is due, which each take has to change. Rows go when they are done,
-//! so a take finds the next one at the table's beginning, behind those that others have just taken.
+//! There is no index on the due time, because every take would have to update it, which measured slower. Acked rows are
+//! deleted, so a take finds the next job near the start of the table, just after the rows that other workers hold.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -16,12 +16,12 @@ pub(crate) struct Sqlite {
     pub(crate) unsynced: Unsynced,
 }
 
-/// `synchronous` for what need not be on the disk when it returns.
+/// The `synchronous` setting for writes that do not have to be durable.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unsynced {
-    /// Syncs when the WAL is written back: a power loss takes the latest acks, and no more.
+    /// Fsyncs at WAL checkpoints. A power loss can lose the latest acks, but nothing else.
     Normal,
-    /// Never syncs: a power loss may take the database. A row of its own, of acks in the page cache only.
+    /// Never fsyncs, so a power loss can corrupt the database. This variant has its own row, for unsynced acks only.
     Off,
 }
 
@@ -33,7 +33,8 @@ const TABLE: &str = "CREATE TABLE IF NOT EXISTS jobs (
     record BLOB NOT NULL
 )";
 const SEND: &str = "INSERT INTO jobs (record) VALUES (?1)";
-/// One statement for any number of jobs: ?1 is the time of now, ?2 that when they come back, ?3 the lease, ?4 how many.
+/// Takes several jobs in one statement. ?1 is the current time, ?2 the redelivery time, ?3 the lease ID and ?4 the
+/// maximum number of jobs.
 const TAKE: &str = "UPDATE jobs SET due_ms = ?2, deliveries = deliveries + 1, lease = ?3
     WHERE id IN (SELECT id FROM jobs WHERE due_ms <= ?1 ORDER BY id LIMIT ?4) RETURNING id, record";
 const TAKE_ONE: &str = "UPDATE jobs SET due_ms = ?2, deliveries = deliveries + 1, lease = ?3
@@ -54,10 +55,10 @@ impl Peer for Sqlite {
                 appended: "page cache: the WAL",
                 synced: Some("fsync of the WAL per ack"),
                 notes: &[
-                    "WAL mode, prepared statements; a take is one `UPDATE … WHERE id = (SELECT … LIMIT 1) RETURNING`, an \
-                     ack one `DELETE`, a batch the same two for 100 rows",
-                    "`synchronous` NORMAL for takes, as Headwater does not sync them either; for acks NORMAL or FULL",
-                    "one connection behind a lock, since writers exclude each other anyway and would sleep to wait",
+                    "WAL mode, prepared statements; a take is one `UPDATE … WHERE id = (SELECT … LIMIT 1) RETURNING` and \
+                     an ack is one `DELETE`; a batch uses one of each for 100 rows",
+                    "`synchronous` NORMAL for takes, which Headwater does not fsync either; NORMAL or FULL for acks",
+                    "one connection behind a mutex, because SQLite serialises writers and would make them sleep",
                 ],
             },
             Unsynced::Off => Card {
@@ -65,7 +66,7 @@ impl Peer for Sqlite {
                 package: "rusqlite",
                 appended: "page cache: the WAL",
                 synced: None,
-                notes: &["`synchronous` OFF: a power loss may cost the whole database, not only the latest acks"],
+                notes: &["`synchronous` OFF: a power loss can corrupt the whole database, not only lose the latest acks"],
             },
         }
     }
@@ -74,7 +75,7 @@ impl Peer for Sqlite {
         let connection = Connection::open(dir.join("jobs.sqlite"))?;
         let mode: String = connection.pragma_update_and_check(None, "journal_mode", "WAL", |row| row.get(0))?;
         if mode != "wal" {
-            return Err(format!("SQLite gave journal mode {mode} for wal").into());
+            return Err(format!("cannot enable WAL mode: SQLite chose {mode}").into());
         }
         let unsynced = match self.unsynced {
             Unsynced::Normal => "PRAGMA synchronous = NORMAL",
@@ -82,7 +83,7 @@ impl Peer for Sqlite {
         };
         connection.execute_batch(unsynced)?;
         connection.execute_batch(TABLE)?;
-        // From the clock, so that no lease of an earlier process is given again.
+        // Start lease IDs at the current time, so that they differ from those of an earlier process.
         let lease = SystemTime::now().duration_since(UNIX_EPOCH)?.as_nanos() as i64;
         Ok(SqliteQueue { table: Mutex::new(Table { connection, lease }), level, unsynced })
     }
@@ -91,13 +92,13 @@ impl Peer for Sqlite {
 pub(crate) struct SqliteQueue {
     table: Mutex<Table>,
     level: Level,
-    /// What makes the connection leave out the syncs again.
+    /// The `PRAGMA` statement that switches fsync off again after a durable ack.
     unsynced: &'static str,
 }
 
 struct Table {
     connection: Connection,
-    /// The last one given: each take has one of its own.
+    /// The last lease ID used. Each take gets a new one.
     lease: i64,
 }
 
@@ -113,8 +114,8 @@ impl Queue for SqliteQueue {
         }
         transaction.commit()?;
         if level == Level::Synced {
-            // The WAL is written back, so that no worker pays for it, and written over from its beginning, which costs
-            // less than a file that grows.
+            // Checkpoint the WAL now, so that no worker pays for it. `RESTART` makes later writes reuse the file from
+            // its start, which is cheaper than growing it.
             table.connection.query_row("PRAGMA wal_checkpoint(RESTART)", [], |_| Ok(()))?;
         }
         Ok(())
@@ -131,7 +132,7 @@ impl Queue for SqliteQueue {
     }
 }
 
-/// What one take has got: the rows of its lease, from the first to the last.
+/// The result of one take: its lease ID, the range of its row IDs and the number of jobs.
 struct Taken {
     first: i64,
     last: i64,
@@ -143,7 +144,7 @@ impl SqliteQueue {
     fn ack(&self, taken: &Taken) -> Result<usize> {
         let Taken { first, last, lease, jobs } = *taken;
         let table = self.table.lock();
-        // It costs a microsecond, and is no part of a transaction.
+        // Changing the pragma costs about a microsecond, and happens outside any transaction.
         if self.level == Level::Synced {
             table.connection.execute_batch("PRAGMA synchronous = FULL")?;
         }
@@ -156,7 +157,7 @@ impl SqliteQueue {
             table.connection.execute_batch(self.unsynced)?;
         }
         if acked != jobs {
-            return Err(format!("{} of {jobs} jobs came back before they were acked", jobs - acked).into());
+            return Err(format!("{} of {jobs} jobs were redelivered before they were acked", jobs - acked).into());
         }
         Ok(acked)
     }
@@ -175,12 +176,12 @@ impl Table {
             take.query(params![now_ms, due_ms, lease, max as i64])?
         };
         let mut taken: Option<Taken> = None;
-        // To the end, also for a single row: only then is it known that the transaction has ended well.
+        // Step to the end even for a single row, because only the last step reports whether the commit succeeded.
         while let Some(row) = rows.next()? {
             let id = row.get(0)?;
             tally.add(row.get_ref(1)?.as_blob()?);
             let taken = taken.get_or_insert(Taken { first: id, last: id, lease, jobs: 0 });
-            // The order of what is returned is not promised.
+            // `RETURNING` does not guarantee any row order.
             (taken.first, taken.last) = (taken.first.min(id), taken.last.max(id));
             taken.jobs += 1;
         }

@@ -1,4 +1,4 @@
-//! The work: workers take and ack what was sent before, until the time is up or all is done.
+//! The queue workload: workers take and ack previously sent jobs until the time is up or the queue is empty.
 
 use std::fmt;
 use std::path::Path;
@@ -10,21 +10,21 @@ use crate::cell::{Figures, RATE, RECORDS, WARM_UP, or_panicked};
 use crate::harness::{Level, Result, Source, Tally};
 use crate::queue::harness::{Peer, Queue};
 
-/// One way to serve a queue.
+/// The parameters of one queue measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Cell {
-    /// Where an ack is when it returns.
+    /// The durability of an ack when the call returns.
     pub(crate) level: Level,
     pub(crate) workers: usize,
-    /// Jobs taken at once, and acked at once; 1 is the call for a single job.
+    /// Jobs per take and per ack. With 1, the workers use the single-job calls.
     pub(crate) batch: usize,
     pub(crate) run_ms: u64,
-    /// Sent before the clock starts.
+    /// Number of jobs sent before the measurement starts.
     pub(crate) jobs: u64,
 }
 
 const RECORD_BYTES: usize = 100;
-/// Jobs a call while the queue is filled, and while what the workers have left is taken out.
+/// Jobs per call when filling the queue, and when draining it after the measurement.
 const BULK: usize = 500;
 
 impl Cell {
@@ -41,18 +41,19 @@ impl Cell {
         while queue.serve_batch(BULK, &mut served)? > 0 {}
         let expected = Source::expected(0, RECORD_BYTES, source.taken());
         if served != expected {
-            return Err(format!("served {} jobs of {}, or others", served.records, expected.records).into());
+            return Err(format!("wrong jobs: processed {}, sent {}", served.records, expected.records).into());
         }
-        // Acks that only this process knows of are none.
+        // Reopen the queue to check that the acks were persisted.
         drop(queue);
         let left = peer.open(dir, self.level)?.serve_batch(BULK, &mut served)?;
         if left > 0 {
-            return Err(format!("{left} jobs or more came back after they were acked").into());
+            return Err(format!("at least {left} acked jobs were redelivered after reopening").into());
         }
         Ok(vec![(RATE, rate), (RECORDS, by_workers as f64)])
     }
 
-    /// Jobs a second of all workers together, and what they have seen, warm-up included.
+    /// Runs the workers. Returns their combined rate in jobs per second, and the tally of all jobs including the
+    /// warm-up.
     fn serve<Q: Queue>(&self, queue: &Q) -> Result<(f64, Tally)> {
         let (start_line, finish_line) = (Barrier::new(self.workers + 1), Barrier::new(self.workers + 1));
         let (elapsed, outcomes) = thread::scope(|scope| {
@@ -75,8 +76,9 @@ impl Cell {
         Ok((timed as f64 / elapsed.as_secs_f64(), served))
     }
 
-    /// One worker: warms up, waits for the others, works. Passes both lines even when the queue fails or panics, so
-    /// that nobody waits for ever. Returns how many jobs were done between the lines, and all it has seen.
+    /// Runs one worker: warms up, waits at the start barrier and processes jobs. It reaches both barriers even if the
+    /// queue fails or panics, so the other threads cannot deadlock. Returns the number of timed jobs and the tally of
+    /// all jobs.
     fn work<Q: Queue>(&self, queue: &Q, start: &Barrier, finish: &Barrier) -> Result<(u64, Tally)> {
         let run = Duration::from_millis(self.run_ms);
         let mut tally = Tally::default();
@@ -89,7 +91,7 @@ impl Cell {
         Ok((tally.records - before, tally))
     }
 
-    /// Takes and acks until `run` or `quota` is used up, or no job is left.
+    /// Takes and acks jobs until `run` has elapsed, `quota` jobs are done or the queue is empty.
     fn pump<Q: Queue>(&self, queue: &Q, tally: &mut Tally, run: Duration, quota: u64) -> Result<()> {
         let end = tally.records + quota;
         let start = Instant::now();
@@ -103,10 +105,10 @@ impl Cell {
         Ok(())
     }
 
-    /// Reads what `Display` writes, cut into words.
+    /// Parses the words of the `Display` output.
     pub(crate) fn parse(words: &[&str]) -> Result<Self> {
         let [level, workers, batch, run_ms, jobs] = words else {
-            return Err(format!("`{}` is not a cell of queues", words.join(" ")).into());
+            return Err(format!("cannot parse the queue cell `{}`", words.join(" ")).into());
         };
         Ok(Cell {
             level: level.parse()?,
@@ -134,12 +136,12 @@ mod tests {
     use crate::harness::{Batch, Level, Result, Tally};
     use crate::queue::harness::{Card, Peer, Queue};
 
-    /// A queue in memory that forgets what it is told to.
+    /// The kind of data that the faulty test queue loses.
     #[derive(Clone, Copy, PartialEq, Eq)]
     enum Forgets {
         Nothing,
         AJob,
-        /// Who opens it anew finds a job that was acked.
+        /// An acked job reappears when the queue is reopened.
         AnAck,
     }
 
@@ -195,14 +197,14 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_gets_a_figure_only_if_each_job_is_done_once() {
+    fn measure_fails_unless_each_job_is_processed_once() {
         for (workers, batch) in [(1, 1), (4, 1), (1, 100)] {
             let cell = Cell { level: Level::Appended, workers, batch, run_ms: 10, jobs: 2_000 };
             let measure =
                 |forgets| cell.measure(&Forgetful { forgets, jobs: Arc::default() }, Path::new("")).map(|_| ());
-            measure(Forgets::Nothing).expect("each job was done once");
-            measure(Forgets::AJob).expect_err("a job is missing");
-            measure(Forgets::AnAck).expect_err("a job came back");
+            measure(Forgets::Nothing).expect("a correct queue failed the check");
+            measure(Forgets::AJob).expect_err("a lost job was not detected");
+            measure(Forgets::AnAck).expect_err("a lost ack was not detected");
         }
     }
 }

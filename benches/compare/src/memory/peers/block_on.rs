@@ -1,4 +1,4 @@
-//! The smallest executor: one future, whose thread parks while it is pending.
+//! A minimal executor that runs one future and parks the thread while the future is pending.
 
 use std::cell::OnceCell;
 use std::pin::pin;
@@ -8,7 +8,7 @@ use std::thread::{self, Thread};
 
 pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
     thread_local! {
-        /// Made once a thread: an allocation for each value would be what is measured.
+        /// One waker per thread. Allocating a waker for each value would dominate the measurement.
         static WAKER: OnceCell<Waker> = const { OnceCell::new() };
     }
     let mut future = pin!(future);

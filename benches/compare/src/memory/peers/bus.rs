@@ -1,4 +1,4 @@
-//! bus: one producer, every consumer sees every value.
+//! Adapter for bus, a single-producer broadcast channel.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ impl Peer for Broadcasting {
         Card {
             name: "bus",
             package: "bus",
-            notes: &["one producer only, no sharing; a thread of its own unparks readers; parks for 100 µs at most"],
+            notes: &["one producer, no groups; a helper thread unparks readers; parks for at most 100 µs"],
         }
     }
 

@@ -1,4 +1,4 @@
-//! crossbeam-channel: the array channel that the others are measured against.
+//! Adapter for crossbeam-channel's bounded array channel, the usual baseline.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! crossfire: crossbeam's array queue with a lighter way to wake, in a type for each number of ends; blocking and
-//! async.
+//! Adapters for crossfire's blocking and async channels. It combines crossbeam's array queue with cheaper wake-ups, and
+//! has separate SPSC, MPSC and MPMC types.
 
 use std::time::Duration;
 
@@ -85,7 +85,7 @@ impl<T: Payload, R: BlockingRxTrait<T> + Send> Consumer<T> for Receiving<R> {
     }
 }
 
-/// The async ends, each on a thread of its own.
+/// crossfire's async channel, with each handle driven by its own thread.
 pub(crate) struct CrossfireAsync;
 
 impl Peer for CrossfireAsync {
@@ -150,7 +150,7 @@ impl<F: Flavor<Item: Payload>> Consumer<F::Item> for AsyncReceiving<F> {
     }
 }
 
-/// A channel for each group: the way to broadcast with channels.
+/// Broadcast emulated with one crossfire channel per group.
 pub(crate) struct CrossfireFanOut;
 
 impl Peer for CrossfireFanOut {
@@ -159,8 +159,8 @@ impl Peer for CrossfireFanOut {
             name: "crossfire fan-out",
             package: "crossfire",
             notes: &[
-                "has no broadcast of its own: a channel for each group, to each of which a producer sends a clone; \
-                 groups may see values of different producers in different order",
+                "crossfire has no broadcast, so producers send a clone to one channel per group; groups may see the \
+                 values of different producers in different orders",
             ],
         }
     }

@@ -1,4 +1,4 @@
-//! disruptor: the ring of LMAX; every consumer sees every value, in place, in runs.
+//! Adapter for disruptor, a port of the LMAX ring. Every consumer reads every value in place, in runs.
 
 use std::time::Duration;
 
@@ -23,11 +23,10 @@ impl Peer for Disruptor {
             name: "disruptor",
             package: "disruptor",
             notes: &[
-                "event pollers on our threads with the backoff of all peers that only try: its own wait strategies \
-                 spin without yielding, or sleep; so does its `publish` on a full ring, hence `try_publish`",
-                "a poll hands over all there is: it has no receive for one value, so its rows one by one are sent one \
-                 by one and seen in runs",
-                "consumers are fixed before the first value; no groups",
+                "event pollers run on the benchmark's threads with the shared backoff, because its own wait strategies \
+                 spin without yielding or sleep; `try_publish` replaces `publish` for the same reason",
+                "a poll returns all available values, so even the one-by-one rows receive in runs",
+                "consumers must be registered before the first value; no groups",
             ],
         }
     }
@@ -42,7 +41,7 @@ impl Peer for Disruptor {
     }
 
     fn stream<T: Payload>(&self, stream: &Stream) -> Result<Figures> {
-        // The types differ for one consumer and for several, which are read through a list.
+        // The builder has different types for one consumer and for several.
         match (stream.producers, stream.groups) {
             (1, 1) => {
                 let (poller, builder) =
@@ -86,7 +85,7 @@ impl Peer for Disruptor {
     }
 }
 
-/// A try for one value.
+/// Returns a function that tries to receive one value without blocking.
 fn tried(mut poller: EventPoller<u64, SingleProducerBarrier>) -> impl FnMut() -> Option<u64> {
     move || poller.take(1).ok().and_then(|mut run| (&mut run).next().copied())
 }
@@ -96,7 +95,7 @@ struct Publishing<P>(P);
 impl<T: Payload, P: disruptor::Producer<T> + Send> Producer<T> for Publishing<P> {
     fn send(&mut self, value: T) -> Result<()> {
         let mut backoff = Backoff::growing();
-        // A closure that is not called drops what it holds: it only borrows the value.
+        // The closure only borrows the value, because a failed `try_publish` drops the closure without calling it.
         let mut value = Some(value);
         while self.0.try_publish(|slot| value.take().into_iter().for_each(|value| *slot = value)).is_err() {
             backoff.wait();
@@ -118,7 +117,8 @@ impl<T: Payload, P: disruptor::Producer<T> + Send> Producer<T> for Publishing<P>
     }
 }
 
-/// The bound that a poller needs on its barrier is private, so there is one of these for each barrier.
+/// Implements `Consumer` for one barrier type. A generic impl is impossible, because the trait bound on the barrier is
+/// private.
 macro_rules! consumer {
     ($barrier:ty) => {
         impl<T: Payload> Consumer<T> for EventPoller<T, $barrier> {

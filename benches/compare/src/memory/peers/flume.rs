@@ -1,4 +1,4 @@
-//! flume: a deque under a lock.
+//! Adapter for flume, which is a deque behind a lock.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! kanal: a ring under a lock, with direct hand-over to whoever waits.
+//! Adapter for kanal, which is a ring behind a lock with direct hand-off to waiting threads.
 
 use std::time::Duration;
 

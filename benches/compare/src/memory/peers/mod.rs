@@ -1,4 +1,4 @@
-//! The peers in memory, each in its own file: one adapter, and what its source says about its promises.
+//! Adapters for the in-memory peers, one per file. Each also describes the behaviour found in the peer's source code.
 
 pub(crate) mod block_on;
 pub(crate) mod bus;
@@ -15,12 +15,13 @@ pub(crate) use rtrb::CopiesInto;
 
 use crate::memory::{Cell, Stream};
 
-/// Whether `cell` is work for a channel: every value goes to one consumer.
+/// Returns whether a plain channel can run `cell`, that is, whether each value goes to only one consumer.
 fn is_channel_work(cell: &Cell) -> bool {
     matches!(cell, Cell::Stream(Stream { groups: 1, .. }) | Cell::Rally(_))
 }
 
-/// `n` handles: clones, and the first itself, so that a channel can tell one sender from several.
+/// Returns `first` and `n - 1` clones of it. No extra handle stays alive, so a channel can detect that it has a single
+/// sender.
 fn handles<T: Clone>(first: T, n: usize) -> Vec<T> {
     let mut handles = vec![first];
     while handles.len() < n {

@@ -1,4 +1,5 @@
-//! multiqueue2: a ring of streams, each shared by its consumers: what comes nearest to groups.
+//! Adapter for multiqueue2, a ring with several streams that are each shared by their consumers. It is the closest
+//! match for consumer groups.
 
 use std::sync::mpsc::TrySendError;
 use std::time::Duration;
@@ -19,10 +20,10 @@ use crate::memory::{Cell, Pause, Rally, Stream};
 
 pub(crate) struct Multiqueue(pub(crate) Waiting);
 
-/// By which of its waits a receiver waits.
+/// The wait strategy of the receivers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Waiting {
-    /// The default.
+    /// `BlockingWait`, the crate's default.
     Blocking,
     Yielding,
 }
@@ -34,10 +35,10 @@ impl Peer for Multiqueue {
                 name: "multiqueue2",
                 package: "multiqueue2",
                 notes: &[
-                    "`BlockingWait`, the default: every send takes a lock to wake whoever sleeps; a send on a full ring \
-                     only fails, so it tries again with the backoff of all such peers",
-                    "`mpmc_queue` for one group, `broadcast_queue` for several; a sole consumer is made single, and \
-                     views values in place when broadcast",
+                    "`BlockingWait`, the default: every send takes a lock to wake sleeping receivers; a send to a full \
+                     ring fails and is retried with the shared backoff",
+                    "`mpmc_queue` for one group, `broadcast_queue` for several; a group's only consumer uses \
+                     `into_single`, and reads broadcast values in place",
                 ],
             },
             Waiting::Yielding => Card {
@@ -107,7 +108,7 @@ fn rally_with<W: Wait + 'static>(there: W, back: W, run: Duration) -> Result<Fig
     rally::run((tx, rx), (back_tx, back_rx), run)
 }
 
-const NOT_SINGLE: &str = "a receiver that was just made has company";
+const NOT_SINGLE: &str = "`into_single` failed: the stream has other receivers";
 
 impl<T: Payload> Producer<T> for MPMCSender<T> {
     fn send(&mut self, value: T) -> Result<()> {

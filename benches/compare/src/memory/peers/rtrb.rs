@@ -1,4 +1,4 @@
-//! rtrb: a ring of one producer and one consumer, wait-free, without any way to wait.
+//! Adapter for rtrb, a wait-free single-producer, single-consumer ring without blocking calls.
 
 use std::time::Duration;
 
@@ -19,10 +19,10 @@ impl Peer for Rtrb {
             name: "rtrb",
             package: "rtrb",
             notes: &[
-                "no way to wait: a try that fails is followed by the backoff that all such peers share here (127 PAUSE, \
-                 in growing portions but for the ping-pong, then `yield_now`)",
-                "batches are `push_entire_slice` (a chunk filled from an iterator for what is not `Copy`) and \
-                 `read_chunk` over all there is",
+                "no blocking calls: a failed call is retried with the shared backoff (127 `PAUSE` instructions, in \
+                 doubling steps except in the ping-pong, then `yield_now`)",
+                "batches use `push_entire_slice` (a chunk filled from an iterator for payloads that are not `Copy`) and \
+                 `read_chunk` on all available values",
             ],
         }
     }
@@ -68,7 +68,8 @@ impl<T: Payload> Producer<T> for Pushes<T> {
     }
 }
 
-/// Puts a whole batch into the ring if there is room, by the call that is made for its type.
+/// Writes a whole batch to the ring with the best call for the payload type. `copy_into` returns false if the batch
+/// does not fit.
 pub(crate) trait CopiesInto: Sized {
     fn copy_into(ring: &mut Pushes<Self>, batch: &mut Vec<Self>) -> bool;
 }
@@ -99,7 +100,7 @@ impl<T: Payload> Consumer<T> for Pops<T> {
                 see(&value);
                 return Ok(true);
             }
-            // In this order: a producer that is gone has pushed its last value before.
+            // Check `is_abandoned` first: a producer pushes its last value before it is dropped.
             if self.is_abandoned() && self.is_empty() {
                 return Ok(false);
             }

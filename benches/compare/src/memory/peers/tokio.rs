@@ -1,5 +1,5 @@
-//! tokio's `sync`: `mpsc`, and `broadcast`, which overwrites what a slow reader has not seen. No runtime: the
-//! blocking calls are what a thread uses.
+//! Adapters for tokio's `mpsc` and `broadcast` channels. `broadcast` overwrites values that a slow reader has not read.
+//! Both run on plain threads with the blocking calls, without a runtime.
 
 use std::time::Duration;
 
@@ -101,8 +101,8 @@ impl Peer for Broadcast {
             name: "tokio broadcast",
             package: "tokio",
             notes: &[
-                "a send never waits: what a slow reader has not seen is overwritten, counted by `Lagged`, and not \
-                 in the rate; with losses it is never the best peer",
+                "sends never block: unread values are overwritten, reported by `Lagged` and excluded from the rate; a \
+                 run with losses never counts as the fastest peer",
             ],
         }
     }
@@ -121,7 +121,7 @@ impl Peer for Broadcast {
 
 impl<T: Payload> Producer<T> for broadcast::Sender<T> {
     fn send(&mut self, value: T) -> Result<()> {
-        broadcast::Sender::send(self, value).map_err(|_| "nobody listens")?;
+        broadcast::Sender::send(self, value).map_err(|_| "the channel has no receivers")?;
         Ok(())
     }
 }
