@@ -90,7 +90,9 @@ impl Cluster {
     /// Kills the leader of a partition and restarts it. Returns the longest time that a producer on another node waited
     /// for an ack.
     pub(crate) fn kill_leader(&mut self) -> Result<Duration> {
-        let [partition, leader] = self.nodes[0].ask("foreign")?[..] else { return Err("no remote leader found".into()) };
+        let [partition, leader] = self.nodes[0].ask("foreign")?[..] else {
+            return Err("no remote leader found".into());
+        };
         let at = leader as usize - 1;
         writeln!(self.nodes[0].input, "gap {partition}")?;
         std::thread::sleep(Duration::from_millis(500));
@@ -198,7 +200,9 @@ fn until(broker: &Broker, is_so: impl Fn(u64, &ShardStatus) -> bool) -> Result<V
 /// Runs a node with the arguments `NAME ADDRESS SEEDS DIR SHARDS`. Each input line is a command, and the node replies
 /// with one line of numbers.
 pub(crate) fn node(words: &[String]) -> Result<()> {
-    let [name, address, seeds, dir, shards] = words else { return Err("usage: node NAME ADDRESS SEEDS DIR SHARDS".into()) };
+    let [name, address, seeds, dir, shards] = words else {
+        return Err("usage: node NAME ADDRESS SEEDS DIR SHARDS".into());
+    };
     let seeds: Vec<&str> = seeds.split(',').collect();
     let cluster = headwater::Cluster::new(name, address)
         .seeds(seeds.clone())

@@ -339,7 +339,8 @@ mod tests {
 
     #[test]
     fn stream_fails_when_a_value_is_altered() {
-        let error = run(|value| Some(if value == 7 { 8 } else { value }), Calls::Batch).expect_err("an altered value passed");
+        let error =
+            run(|value| Some(if value == 7 { 8 } else { value }), Calls::Batch).expect_err("an altered value passed");
         assert!(error.to_string().contains("not the ones"), "{error}");
     }
 

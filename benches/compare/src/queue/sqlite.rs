@@ -66,7 +66,9 @@ impl Peer for Sqlite {
                 package: "rusqlite",
                 appended: "page cache: the WAL",
                 synced: None,
-                notes: &["`synchronous` OFF: a power loss can corrupt the whole database, not only lose the latest acks"],
+                notes: &[
+                    "`synchronous` OFF: a power loss can corrupt the whole database, not only lose the latest acks",
+                ],
             },
         }
     }
