@@ -1,4 +1,5 @@
-//! A program that counts on several hosts is started with one, and is told that its records are replicated.
+//! `Acks::Replicated` must fail on a standalone broker. Otherwise an application that was started without its cluster
+//! configuration would believe that its records are replicated.
 
 use std::time::Duration;
 
@@ -9,9 +10,9 @@ use super::{addresses, numbers, open};
 const PATIENCE: Duration = Duration::from_secs(30);
 
 #[test]
-fn a_broker_that_is_alone_refuses_replicated_acks_wherever_acks_are_taken() {
+fn standalone_broker_rejects_replicated_acks() {
     let broker = Broker::in_memory().expect("a broker");
-    let producer = broker.topic("orders").create().expect("made").producer_builder().acks(Acks::Replicated);
+    let producer = broker.topic("orders").create().expect("created").producer_builder().acks(Acks::Replicated);
     for refused in [
         producer.clone().build().err(),
         producer.build_idempotent("till").err(),
@@ -23,13 +24,13 @@ fn a_broker_that_is_alone_refuses_replicated_acks_wherever_acks_are_taken() {
 }
 
 #[test]
-fn a_cluster_takes_replicated_acks_from_nodes_and_from_programs_that_are_no_members() {
+fn cluster_accepts_replicated_acks_from_nodes_and_clients() {
     let seeds = addresses(2);
     let nodes = [open("a", &seeds[0], &seeds), open("b", &seeds[1], &seeds)];
-    nodes[0].topic("orders").create().expect("made");
-    let remote = Broker::connect(&seeds).insecure().open().expect("reached");
+    nodes[0].topic("orders").create().expect("created");
+    let remote = Broker::connect(&seeds).insecure().open().expect("connected");
     for (broker, number) in [(&nodes[0], 0_u32), (&remote, 1)] {
-        let orders = broker.topic("orders").open_or_create().expect("there");
+        let orders = broker.topic("orders").open_or_create().expect("exists");
         let mut producer = orders.producer_builder().acks(Acks::Replicated).build().expect("a producer");
         producer.send(Record::new(&number.to_be_bytes())).expect("sent");
         let billing = broker.consumer("billing", Start::Earliest).topics(["orders"]).commit_acks(Acks::Replicated);

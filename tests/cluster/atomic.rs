@@ -1,5 +1,5 @@
-//! An order is billed twice, or never, or has an invoice and no line in the audit: since a node died, a disk was full, or a
-//! member went on that the group had given up.
+//! Atomic batches. Each order must produce exactly one invoice and one audit record, even if a node dies, a disk is
+//! full, or an evicted group member keeps working.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -17,17 +17,17 @@ const PARTITIONS: u32 = 3;
 fn open(at: usize, seeds: &[String], disk: &Simulated) -> Broker {
     let cluster = Cluster::new(["a", "b", "c"][at], &seeds[at]).seeds(seeds).bootstrap_expect(seeds.len() as u32);
     let broker = Broker::builder().fs(disk.clone()).data_dir("/data").min_free_bytes(0);
-    // Small files: a simulated disk looks through all of one when it is synced.
+    // Use small files, because a simulated disk scans the whole file on each fsync.
     broker.cluster(cluster.log_segment_bytes(64 << 10).insecure()).open().expect("a node")
 }
 
-/// Makes all topics; gives that of the orders.
+/// Creates the output topics and `orders`, and returns `orders`.
 fn topics(broker: &Broker) -> Topic {
     let small = |name| broker.topic(name).partitions(PARTITIONS).segment_bytes(64 << 10).max_message_bytes(16_320);
     for name in OUTPUTS {
-        small(name).atomic_batches().create().expect("made");
+        small(name).atomic_batches().create().expect("created");
     }
-    small("orders").create().expect("made")
+    small("orders").create().expect("created")
 }
 
 fn producers(broker: &Broker) -> Result<Vec<Producer>> {
@@ -38,7 +38,7 @@ fn billing(broker: &Broker) -> ConsumerBuilder {
     broker.consumer("billing", Start::Earliest).topics(["orders"])
 }
 
-/// Each record once for each producer.
+/// Builds an atomic batch with one copy of each record for each producer.
 fn copies(batch: &Batch<'_>, producers: &mut [Producer]) -> Result<AtomicBatch> {
     let mut output = AtomicBatch::new();
     for producer in producers {
@@ -49,10 +49,10 @@ fn copies(batch: &Batch<'_>, producers: &mut [Producer]) -> Result<AtomicBatch> 
     Ok(output)
 }
 
-/// The numbers with which a topic's records begin, sorted: all that were decided before this was called.
+/// Returns the sorted numbers at the start of a topic's records. Includes all records committed before this call.
 fn stored(broker: &Broker, name: &str) -> Vec<u32> {
-    let topic = broker.topic(name).open().expect("there");
-    // Who has sent something has all that the shard has decided before.
+    let topic = broker.topic(name).open().expect("exists");
+    // After a send, this node has applied everything that the shard committed earlier.
     topic.producer().expect("a producer").send(Record::new("")).expect("sent");
     let mut reader = topic.consumer(Start::Earliest).build().expect("a reader");
     let mut numbers = Vec::new();
@@ -67,7 +67,7 @@ fn assert_each_once(broker: &Broker, count: u32) {
     OUTPUTS.iter().for_each(|name| assert_eq!(stored(broker, name), Vec::from_iter(0..count), "in {name}"));
 }
 
-/// So many records of 4 KiB for each output.
+/// Builds an atomic batch with `count` records of 4 KiB for each output topic.
 fn large(broker: &Broker, count: u32) -> AtomicBatch {
     let mut batch = AtomicBatch::new();
     for mut producer in producers(broker).expect("producers") {
@@ -80,32 +80,32 @@ fn large(broker: &Broker, count: u32) -> AtomicBatch {
 }
 
 #[test]
-fn what_could_not_be_atomic_is_refused_and_the_rest_is_stored() {
+fn atomic_batch_rejects_invalid_records_and_stores_the_rest() {
     let seeds = addresses(1);
     let (node, alone) = (open(0, &seeds, &Simulated::memory()), Broker::in_memory().expect("a broker"));
     let (orders, _) = (topics(&node), topics(&alone));
-    let remote = Broker::connect(&seeds).insecure().open().expect("reached");
+    let remote = Broker::connect(&seeds).insecure().open().expect("connected");
     let mut batch = large(&remote, 500);
     let mut refusal = |broker: &Broker, topic, record| {
         let mut producer = broker.topic(topic).open().unwrap().producer().unwrap();
         batch.push(&mut producer, record).expect_err("refused").error.kind()
     };
     assert_eq!(refusal(&alone, "audit", Record::new("v")), "no_cluster");
-    assert_eq!(refusal(&node, "audit", Record::new("v")), "invalid_record", "it is another broker");
+    assert_eq!(refusal(&node, "audit", Record::new("v")), "invalid_record", "the producer is from another broker");
     assert_eq!(refusal(&remote, "orders", Record::new("v")), "not_atomic");
     assert_eq!(refusal(&remote, "audit", Record::new("v").partition(9)), "unknown_partition");
     assert_eq!(refusal(&remote, "audit", Record::new(&[0; 20_000])), "record_too_large");
     let mut producer = producers(&remote).unwrap().remove(0);
     let full = (0..1000).find_map(|_| batch.push(&mut producer, Record::new("").key(&[0; 1000])).err());
-    assert_eq!(full.expect("it has a limit").error.kind(), "invalid_record");
+    assert_eq!(full.expect("the batch has a size limit").error.kind(), "invalid_record");
     batch.send().expect("sent");
-    AtomicBatch::new().send().expect("there is nothing to do");
+    AtomicBatch::new().send().expect("an empty batch succeeds");
     assert_each_once(&node, 500);
     assert_eq!(orders.alter(|config| config.atomic_batches = true).unwrap_err().kind(), "invalid_config");
 }
 
 #[test]
-fn a_member_whose_place_another_has_taken_is_refused_whole() {
+fn replaced_member_cannot_commit_or_store_output() {
     let node = open(0, &addresses(1), &Simulated::memory());
     sent(&topics(&node), 0..6);
     let mut producers = producers(&node).unwrap();
@@ -113,7 +113,7 @@ fn a_member_whose_place_another_has_taken_is_refused_whole() {
     let stale = zombie.poll(PATIENCE).unwrap().expect("records");
     let mut successor = billing(&node).instance("till").build().expect("a member");
     let output = copies(&stale, &mut producers).unwrap();
-    let refused = stale.commit_with(output).expect_err("it is no member");
+    let refused = stale.commit_with(output).expect_err("the member was replaced");
     assert!(matches!(*refused.error, Error::Evicted { .. }), "{refused}");
     assert_eq!(refused.records.len(), 12);
     assert_each_once(&node, 0);
@@ -126,7 +126,7 @@ fn a_member_whose_place_another_has_taken_is_refused_whole() {
 }
 
 #[test]
-fn records_whose_output_was_refused_are_lent_again() {
+fn records_are_redelivered_after_rejected_output() {
     let node = open(0, &addresses(1), &Simulated::memory());
     sent(&topics(&node), 0..6);
     let (mut producers, mut member) = (producers(&node).unwrap(), billing(&node).build().expect("a member"));
@@ -141,15 +141,15 @@ fn records_whose_output_was_refused_are_lent_again() {
     assert_eq!(stored(&node, "invoices"), Vec::from_iter(0..6));
 }
 
-/// The node does its entries again, and has the topics of a later time.
+/// After the restart, the node replays its Raft entries against a topic list that already lacks the deleted topic.
 #[test]
-fn a_batch_stays_after_a_power_cut_though_one_of_its_topics_was_deleted_since() {
+fn atomic_batch_survives_crash_after_one_topic_is_deleted() {
     for [gone, kept] in [OUTPUTS, [OUTPUTS[1], OUTPUTS[0]]] {
         let (seeds, disk) = (addresses(1), Simulated::new(1).without_write_back());
         let node = open(0, &seeds, &disk);
         topics(&node);
-        let filler = node.topic("filler").segment_bytes(64 << 10).atomic_batches().create().expect("made");
-        until("a checkpoint, so that the topics are not made again", || {
+        let filler = node.topic("filler").segment_bytes(64 << 10).atomic_batches().create().expect("created");
+        until("a Raft snapshot, so that topic creation is not replayed", || {
             filler.producer().unwrap().send(Record::new(&[0; 8000])).expect("sent");
             disk.read_file("/data/cluster/shard-0").is_ok_and(|noted| noted.windows(6).any(|name| name == b"filler"))
         });
@@ -161,7 +161,7 @@ fn a_batch_stays_after_a_power_cut_though_one_of_its_topics_was_deleted_since() 
     }
 }
 
-/// Has something happen to a disk once, at the so manieth operation on a topic's files from now on.
+/// Calls `act` once, at the `nth` operation on the topic's files from now on. Returns a flag that is set afterwards.
 fn in_the_middle(disk: &Simulated, topic: &Topic, nth: u32, act: fn(&Simulated)) -> Arc<AtomicBool> {
     let (id, seen, is_done) = (topic.id().to_string(), AtomicU32::new(0), Arc::new(AtomicBool::new(false)));
     let theirs = Arc::clone(&is_done);
@@ -175,7 +175,7 @@ fn in_the_middle(disk: &Simulated, topic: &Topic, nth: u32, act: fn(&Simulated))
 }
 
 #[test]
-fn a_batch_that_waits_for_space_halfway_is_stored_once() {
+fn atomic_batch_interrupted_by_full_disk_is_stored_once() {
     let disk = Simulated::new(2);
     let node = open(0, &addresses(1), &disk);
     topics(&node);
@@ -189,7 +189,7 @@ fn a_batch_that_waits_for_space_halfway_is_stored_once() {
     assert_each_once(&node, 120);
 }
 
-/// The loop of the documentation, for as long as somebody else holds `wanted` too.
+/// Runs the consume-transform-produce loop from the documentation, until no other thread holds `wanted`.
 fn work(broker: &Broker, wanted: &Arc<()>) -> Result<()> {
     let (mut producers, mut member) = (producers(broker)?, billing(broker).max_poll_records(3).build()?);
     while Arc::strong_count(wanted) > 1 {
@@ -203,7 +203,7 @@ fn work(broker: &Broker, wanted: &Arc<()>) -> Result<()> {
     Ok(())
 }
 
-/// Has a member work, and start anew where it fails, until its broker is closed or the result is dropped.
+/// Spawns a group member that restarts after errors, until its broker is closed or the returned handle is dropped.
 fn worker(broker: &Broker) -> Arc<()> {
     let (broker, wanted) = (broker.clone(), Arc::new(()));
     let theirs = Arc::clone(&wanted);
@@ -216,15 +216,15 @@ fn worker(broker: &Broker) -> Arc<()> {
 }
 
 #[test]
-fn each_record_is_processed_once_though_the_coordinator_and_then_all_nodes_lose_power_in_mid_stream() {
+fn processing_is_exactly_once_across_power_cuts() {
     const PER_ROUND: u32 = 150;
     let seeds = addresses(3);
-    // Without one cache every append is an operation, before which the power can go.
+    // Without a unified cache, every append is a disk operation, so the power can be cut before any of them.
     let mut disks: Vec<_> = (0..3).map(|seed| Simulated::new(seed).without_unified_cache()).collect();
     let mut nodes: Vec<_> = (0..3).map(|at| open(at, &seeds, &disks[at])).collect();
     topics(&nodes[0]);
     nodes.iter().for_each(|node| until("the topics", || node.topic("orders").open().is_ok()));
-    let remote = Broker::connect(&seeds).insecure().open().expect("reached");
+    let remote = Broker::connect(&seeds).insecure().open().expect("connected");
     let mut workers: Vec<_> = nodes.iter().chain([&remote]).map(worker).collect();
     let mut orders = remote.topic("orders").open().unwrap().producer().unwrap();
     for round in 0..3 {
@@ -258,7 +258,7 @@ fn each_record_is_processed_once_though_the_coordinator_and_then_all_nodes_lose_
 }
 
 #[test]
-fn a_task_sends_and_commits_as_a_thread_does() {
+fn async_send_and_commit_match_blocking_calls() {
     let node = open(0, &addresses(1), &Simulated::memory());
     sent(&topics(&node), 3..6);
     let (mut member, mut producers) = (billing(&node).build().expect("a member"), producers(&node).expect("producers"));
@@ -273,5 +273,5 @@ fn a_task_sends_and_commits_as_a_thread_does() {
         }
     });
     assert_each_once(&node, 6);
-    assert_eq!(node.group("billing").offsets().expect("told").iter().map(|at| at.offset).sum::<u64>(), 3);
+    assert_eq!(node.group("billing").offsets().expect("queried").iter().map(|at| at.offset).sum::<u64>(), 3);
 }

@@ -1,4 +1,4 @@
-//! A whole cluster loses power and comes back on disks without room.
+//! A whole cluster loses power and restarts on full disks.
 
 use headwater::fs::simulated::Allocation;
 use headwater::fs::{Fs, Simulated};
@@ -8,7 +8,7 @@ use crate::ports::addresses;
 use crate::{numbers, sent, until};
 
 #[test]
-fn a_cluster_elects_leaders_and_is_readable_after_a_power_cut_on_full_disks() {
+fn cluster_restarts_readable_on_full_disks_after_power_cut() {
     const CAPACITY: u64 = 1 << 30;
     let seeds = addresses(3);
     let open = |(at, disk): (usize, &Simulated)| {
@@ -30,7 +30,7 @@ fn a_cluster_elects_leaders_and_is_readable_after_a_power_cut_on_full_disks() {
     let nodes: Vec<_> = disks.iter().enumerate().map(open).collect();
     for node in &nodes {
         assert_eq!(numbers(node, "orders", 20), (0..20).collect::<Vec<_>>());
-        let orders = node.topic("orders").open().expect("there");
+        let orders = node.topic("orders").open().expect("exists");
         until("a leader", || node.cluster().expect("a node").status().leader_of(&orders, 0).is_some());
     }
 }

@@ -1,4 +1,4 @@
-//! Groups, queues and named producers whose parts are on several nodes, while the node that coordinates them goes.
+//! Consumer groups, queues and idempotent producers that span several nodes, including coordinator failover.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -13,16 +13,16 @@ use super::{addresses, numbers, open, sent, until};
 const PARTITIONS: u32 = 6;
 const RECORDS: u32 = 600;
 
-/// What the members of a group have seen, all together.
+/// The combined observations of all members of a group.
 #[derive(Default)]
 struct Seen {
-    /// What was read and committed.
+    /// Records that were read and committed.
     done: Vec<u32>,
-    /// What was read, and nobody can say whether the commit counts.
+    /// Records that were read, but whose commit has an unknown outcome.
     unsure: BTreeSet<u32>,
-    /// Who has had a partition, by generation.
+    /// The owner of each partition in each generation.
     owners: BTreeMap<(u32, TopicPartition), String>,
-    /// Members that have committed something.
+    /// Members that have committed at least once.
     workers: BTreeSet<String>,
 }
 
@@ -39,7 +39,7 @@ fn three() -> Vec<Option<Broker>> {
     nodes.map(|(name, address)| Some(open(name, address, &seeds))).collect()
 }
 
-/// The node that coordinates, once there is one.
+/// Waits for a coordinator and returns the index of its node.
 fn coordinator(nodes: &[Option<Broker>]) -> usize {
     let leads = |node: &Broker| {
         let status = node.cluster().expect("a cluster").status();
@@ -50,28 +50,28 @@ fn coordinator(nodes: &[Option<Broker>]) -> usize {
         found = nodes.iter().position(|node| node.as_ref().is_some_and(leads));
         found.is_some()
     });
-    found.expect("there was one")
+    found.expect("the wait above found a coordinator")
 }
 
-/// Reads for the group until everything was read, or the broker is closed.
+/// Consumes in the group until all records are read or the broker is closed.
 fn work(broker: &Broker, name: &str, seen: &Mutex<Seen>) {
     let consumer = broker.consumer("billing", Start::Earliest).topics(["orders"]).max_poll_records(5);
     let mut consumer = match consumer.build() {
         Err(error) if error.is_closed() => return,
         consumer => consumer.expect("a member"),
     };
-    while !seen.lock().expect("it works here").is_complete() {
+    while !seen.lock().expect("the lock is not poisoned").is_complete() {
         let polled = consumer.poll(Duration::from_millis(50)).map(|batch| {
             batch.map(|batch| {
                 let numbers: Vec<u32> = batch
                     .iter()
-                    .map(|record| u32::from_be_bytes(record.value().try_into().expect("it works here")))
+                    .map(|record| u32::from_be_bytes(record.value().try_into().expect("four bytes")))
                     .collect();
                 (numbers, batch.commit())
             })
         });
-        let (generation, positions) = (consumer.generation().expect("it works here"), consumer.positions());
-        let mut seen = seen.lock().expect("it works here");
+        let (generation, positions) = (consumer.generation().expect("a generation"), consumer.positions());
+        let mut seen = seen.lock().expect("the lock is not poisoned");
         for (partition, _) in positions {
             let owner = seen.owners.entry((generation, partition.clone())).or_insert_with(|| name.into());
             assert_eq!(owner, name, "{partition} has two owners in generation {generation}");
@@ -82,7 +82,7 @@ fn work(broker: &Broker, name: &str, seen: &Mutex<Seen>) {
                 seen.done.extend(numbers);
                 seen.workers.insert(name.into());
             }
-            // Whether they were committed is not known: they may come again.
+            // The outcome of the commit is unknown, so these records may be delivered again.
             Ok(Some((numbers, Err(_)))) => seen.unsure.extend(numbers),
             Err(error) if error.is_closed() => return,
             Err(error) => panic!("{name}: {error}"),
@@ -91,9 +91,9 @@ fn work(broker: &Broker, name: &str, seen: &Mutex<Seen>) {
 }
 
 #[test]
-fn members_on_three_nodes_share_a_topic_and_go_on_when_the_coordinator_closes() {
+fn group_across_three_nodes_survives_coordinator_shutdown() {
     let mut nodes = three();
-    let orders = nodes[1].as_ref().unwrap().topic("orders").partitions(PARTITIONS).create().expect("made");
+    let orders = nodes[1].as_ref().unwrap().topic("orders").partitions(PARTITIONS).create().expect("created");
     let seen = Arc::new(Mutex::new(Seen::default()));
     let start = |(node, name): (&Broker, &'static str)| {
         let (node, seen) = (node.clone(), Arc::clone(&seen));
@@ -101,67 +101,67 @@ fn members_on_three_nodes_share_a_topic_and_go_on_when_the_coordinator_closes() 
         std::thread::spawn(move || work(&node, name, &seen))
     };
     let workers: Vec<_> = nodes.iter().flatten().zip(["a", "b", "c"]).map(start).collect();
-    // Or the first might do all of it.
+    // Wait for a balanced assignment, or the first member might consume everything.
     let is_shared = |group: GroupDescription| group.members.iter().map(|member| member.partitions.len()).eq([2; 3]);
-    until("a share for everybody", || nodes[1].as_ref().unwrap().group("billing").describe().is_ok_and(is_shared));
+    until("two partitions per member", || nodes[1].as_ref().unwrap().group("billing").describe().is_ok_and(is_shared));
     let mut producer = orders.producer().expect("a producer");
     for number in 0..RECORDS / 2 {
         producer.send(Record::new(&number.to_be_bytes()).partition(number % PARTITIONS)).expect("sent");
     }
-    until("some work of everybody", || seen.lock().unwrap().workers.len() == 3);
+    until("a commit from every member", || seen.lock().unwrap().workers.len() == 3);
     let gone = coordinator(&nodes);
     println!("node {gone} coordinates, and closes after {} records", seen.lock().unwrap().done.len());
-    let orders = nodes[(gone + 1) % 3].as_ref().unwrap().topic("orders").open().expect("there");
+    let orders = nodes[(gone + 1) % 3].as_ref().unwrap().topic("orders").open().expect("exists");
     std::thread::scope(|scope| {
         scope.spawn(|| sent(&orders, RECORDS / 2..RECORDS * 3 / 4));
         nodes[gone].take().unwrap().close(Duration::from_secs(30)).expect("closed");
     });
     sent(&orders, RECORDS * 3 / 4..RECORDS);
-    until("all to be read", || workers.iter().all(|worker| worker.is_finished()));
-    workers.into_iter().for_each(|worker| worker.join().expect("it has worked"));
+    until("all records to be read", || workers.iter().all(|worker| worker.is_finished()));
+    workers.into_iter().for_each(|worker| worker.join().expect("the worker did not panic"));
     let Seen { done, unsure, .. } = &*seen.lock().unwrap();
     let once: BTreeSet<u32> = done.iter().copied().collect();
-    assert_eq!(once.len(), done.len(), "records were read again behind their commit");
-    println!("{} records once, {} perhaps", done.len(), unsure.difference(&once).count());
+    assert_eq!(once.len(), done.len(), "records were delivered again after their commit");
+    println!("{} records committed once, {} with an unknown outcome", done.len(), unsure.difference(&once).count());
 }
 
 #[test]
-fn groups_are_listed_described_and_set_back_from_any_node_whoever_coordinates() {
+fn group_admin_calls_work_from_any_node() {
     let mut nodes = three();
-    let orders = nodes[0].as_ref().unwrap().topic("orders").create().expect("made");
+    let orders = nodes[0].as_ref().unwrap().topic("orders").create().expect("created");
     sent(&orders, 0..20);
     drop(orders);
     let at = coordinator(&nodes);
     let [one, other] = [(at + 1) % 3, (at + 2) % 3].map(|other| nodes[other].clone().unwrap());
     until("the topic", || [&one, &other].iter().all(|node| node.topic("orders").open().is_ok()));
     let mut reader = one.consumer("billing", Start::Earliest).topics(["orders"]).build().expect("a member");
-    reader.poll(Duration::from_secs(30)).expect("polled").expect("there is more").commit().expect("committed");
+    reader.poll(Duration::from_secs(30)).expect("polled").expect("more records").commit().expect("committed");
 
     let billing = other.group("billing");
-    let description = billing.describe().expect("another node knows");
+    let description = billing.describe().expect("described from another node");
     assert_eq!((description.members.len(), description.members[0].partitions.len()), (1, 1));
     assert_eq!(other.groups().expect("listed")[0].members, 1);
-    let refused = billing.reset(Start::Earliest, ["orders"]).expect_err("somebody reads");
+    let refused = billing.reset(Start::Earliest, ["orders"]).expect_err("the group has a member");
     assert!(matches!(refused, Error::GroupNotEmpty { members: 1, .. }), "{refused}");
     assert!(matches!(billing.delete(), Err(Error::GroupNotEmpty { .. })));
     drop(reader);
-    until("it to leave", || billing.describe().expect("it has committed").members.is_empty());
+    until("the member to leave", || billing.describe().expect("the group has offsets").members.is_empty());
 
-    // It goes on while another takes over.
+    // Admin calls must keep working during a coordinator failover.
     nodes[at].take().unwrap().close(Duration::from_secs(30)).expect("closed");
     let orders = description.members[0].partitions[0].clone();
-    assert_eq!(billing.reset(Start::Offset(5), ["orders"]).expect("set back"), [(orders.clone(), 5)]);
+    assert_eq!(billing.reset(Start::Offset(5), ["orders"]).expect("reset"), [(orders.clone(), 5)]);
     for node in [&one, &other] {
-        until("all to know", || node.group("billing").offsets().expect("known")[0].offset == 5);
+        until("all nodes to see the reset", || node.group("billing").offsets().expect("queried")[0].offset == 5);
     }
-    assert_eq!(one.group("billing").delete_offsets(&[orders]).expect("forgotten"), 1);
+    assert_eq!(one.group("billing").delete_offsets(&[orders]).expect("deleted"), 1);
     assert!(matches!(other.group("billing").delete(), Err(Error::UnknownGroup { .. })));
 }
 
 #[test]
-fn a_queue_is_taken_up_on_another_node_with_all_acks() {
+fn queue_keeps_acks_when_reopened_on_another_node() {
     let mut nodes = three();
-    let jobs = nodes[0].as_ref().unwrap().topic("jobs").create().expect("made");
+    let jobs = nodes[0].as_ref().unwrap().topic("jobs").create().expect("created");
     sent(&jobs, 0..20);
     drop(jobs);
     let at = coordinator(&nodes);
@@ -169,13 +169,13 @@ fn a_queue_is_taken_up_on_another_node_with_all_acks() {
     let build = |node: &Option<Broker>| node.as_ref().unwrap().queue("mailers").topic("jobs").build();
     let number = |job: &headwater::Delivery| u32::from_be_bytes(job.record().value().try_into().unwrap());
     nodes.iter().flatten().for_each(|node| assert_eq!(numbers(node, "jobs", 20).len(), 20));
-    let queue = build(&nodes[other]).expect("opened where nobody coordinates");
+    let queue = build(&nodes[other]).expect("opened on a node that is not the coordinator");
     assert!(matches!(build(&nodes[at]), Err(Error::GroupInUse { .. })));
     let mut acked = BTreeSet::new();
     for (count, job) in queue.take_batch(20, Duration::from_secs(10)).expect("taken").into_iter().enumerate() {
         if count % 3 > 0 {
             acked.insert(number(&job));
-            job.ack().expect("noted");
+            job.ack().expect("acked");
         }
     }
     drop(queue);
@@ -194,60 +194,61 @@ fn a_queue_is_taken_up_on_another_node_with_all_acks() {
 }
 
 #[test]
-fn a_named_producer_that_moves_to_another_node_leaves_one_copy_of_each_record() {
+fn idempotent_producer_deduplicates_across_nodes() {
     let nodes: Vec<Broker> = three().into_iter().flatten().collect();
-    nodes[0].topic("lines").partitions(3).create().expect("made");
+    nodes[0].topic("lines").partitions(3).create().expect("created");
     let mut before = None;
     for (node, sends) in nodes.iter().zip([40_u64, 70, 100]) {
         until("the topic", || node.topic("lines").open().is_ok());
         let lines = node.topic("lines").open().unwrap();
         let mut loader = lines.producer_builder().build_idempotent("loader").expect("named");
         for number in 0..sends {
-            loader.send(number, Record::new(&number.to_be_bytes())).expect("stored, now or before");
+            loader.send(number, Record::new(&number.to_be_bytes())).expect("appended or duplicate");
         }
         let ends: u64 = (0..3).map(|partition| lines.offsets(partition).unwrap().end).sum();
         assert_eq!(ends, sends, "records were stored twice");
         if let Some(mut before) = before.replace(loader) {
-            let refused = before.send(1000, Record::new("late")).expect_err("another has its place");
+            let refused = before.send(1000, Record::new("late")).expect_err("a newer producer has the name");
             assert!(matches!(*refused.error, Error::ProducerFenced { .. }), "{refused}");
         }
     }
 }
 
-/// For the time of a decision it counted neither as a group that has committed, nor as one that has not.
+/// While its first commit is being replicated, a group must still hold back `until_consumed` retention.
 #[test]
-fn what_a_group_needs_stays_though_its_first_commit_comes_during_the_housekeeping() {
+fn retention_keeps_records_during_a_groups_first_commit() {
     let (disk, stall) = (Simulated::memory(), Arc::new(Mutex::new(())));
     let node = Broker::builder().fs(disk.clone()).data_dir("/data").min_free_bytes(0);
     let node = node.cluster(Cluster::new("a", "127.0.0.1:0").insecure()).open().expect("a node");
-    let orders = node.topic("orders").segment_bytes(64 << 10).create().expect("made");
+    let orders = node.topic("orders").segment_bytes(64 << 10).create().expect("created");
     orders.alter(|config| config.retention.until_consumed = true).expect("altered");
     let mut producer = orders.producer().expect("a producer");
     (0..50).for_each(|_| _ = producer.send(Record::new(&[7; 4000])).expect("sent"));
     let slow = node.consumer("slow", Start::Earliest).topics(["orders"]).max_poll_records(1);
     let mut slow = slow.build().expect("a member");
-    let first = slow.poll(Duration::from_secs(30)).expect("polled").expect("there are some");
-    // Whatever else would wait for the disk is done before.
+    let first = slow.poll(Duration::from_secs(30)).expect("polled").expect("records");
+    // Finish all other work that needs an fsync before the disk is stalled.
     node.group("fast").reset(Start::Earliest, ["orders"]).expect("set");
-    node.housekeep().expect("kept");
+    node.housekeep().expect("housekeeping");
     let theirs = Arc::clone(&stall);
     disk.on_operation(move |_, operation| drop((operation.kind == OpKind::SyncData).then(|| theirs.lock())));
-    // Nothing tells when each has come to wait. Where one is late, nothing is found.
+    // No event signals that a thread has started to wait. If a thread is late, the test passes without hitting the
+    // race.
     let let_it_begin = || std::thread::sleep(Duration::from_millis(300));
     std::thread::scope(|scope| {
         let _stalled = stall.lock();
         scope.spawn(|| node.group("fast").reset(Start::Latest, ["orders"]).expect("set"));
         let_it_begin();
-        scope.spawn(|| node.housekeep().expect("kept"));
+        scope.spawn(|| node.housekeep().expect("housekeeping"));
         let_it_begin();
         scope.spawn(|| first.commit().expect("committed"));
         let_it_begin();
     });
-    assert!(orders.offsets(0).expect("told").contains(&1));
+    assert!(orders.offsets(0).expect("queried").contains(&1));
 }
 
 #[test]
-fn members_on_other_nodes_keep_their_partitions_when_the_coordinator_changes() {
+fn members_keep_partitions_when_coordinator_changes() {
     let mut nodes = three();
     let orders = nodes[0].as_ref().unwrap().topic("orders").partitions(2).create().expect("created");
     let mut producer = orders.producer().expect("a producer");
@@ -274,7 +275,7 @@ fn members_on_other_nodes_keep_their_partitions_when_the_coordinator_changes() {
     polling.commit_offsets([(own, 1)]).expect("the next coordinator knows the member");
     polling.poll(Duration::ZERO).expect("polled");
     assert_eq!((polling.positions().len(), polling.generation()), (1, generation));
-    busy.commit_offsets([(partition, 1)]).expect("it still owns the partition");
+    busy.commit_offsets([(partition, 1)]).expect("the member still owns the partition");
     assert!(busy.poll_event(Duration::ZERO).expect("polled").is_none_or(|event| matches!(event, Event::Records(_))));
     assert_eq!((busy.positions().len(), busy.generation()), (1, generation));
 
@@ -284,7 +285,7 @@ fn members_on_other_nodes_keep_their_partitions_when_the_coordinator_changes() {
 }
 
 #[test]
-fn members_of_a_killed_process_do_not_delay_its_successor() {
+fn members_of_killed_process_do_not_delay_its_successor() {
     let open = |disk: &Simulated| {
         let node = Broker::builder().fs(disk.clone()).data_dir("/data").min_free_bytes(0);
         node.cluster(Cluster::new("a", "127.0.0.1:0").shards(1).insecure()).open().expect("a node")
@@ -305,7 +306,7 @@ fn members_of_a_killed_process_do_not_delay_its_successor() {
 }
 
 #[test]
-fn a_group_that_began_at_the_end_keeps_its_start_when_the_coordinator_changes() {
+fn group_started_at_latest_keeps_position_after_failover() {
     let mut nodes = three();
     nodes[0].as_ref().unwrap().topic("orders").create().expect("created");
     let gone = coordinator(&nodes);
@@ -314,7 +315,7 @@ fn a_group_that_began_at_the_end_keeps_its_start_when_the_coordinator_changes() 
     let join = || node.consumer("billing", Start::Latest).topics(["orders"]).build().expect("a member");
     let first = join();
     assert_eq!(first.positions().len(), 1);
-    sent(&node.topic("orders").open().expect("there"), 0..3);
+    sent(&node.topic("orders").open().expect("exists"), 0..3);
     nodes[gone].take().unwrap().close(Duration::from_secs(30)).expect("closed");
     // The first member leaves without a commit, and its successor must get the three records.
     let mut second = join();

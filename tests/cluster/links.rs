@@ -1,5 +1,5 @@
-//! The links between the processes: every connection goes through this program, which can hold its bytes up, each way by
-//! itself. Held bytes come later, as on a network whose packets are sent again.
+//! A relay for the connections between nodes. It can delay or hold back the bytes of each direction separately. Held
+//! bytes are delivered later, as on a network that retransmits lost packets.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -7,15 +7,15 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
-/// Of what a node says first; the last eight bytes are its id.
+/// Length of the handshake that a node sends first. Its last eight bytes are the node ID.
 const GREETING_LEN: usize = 32;
 
-/// What happens to bytes on their way.
+/// A fault on one direction of a link.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Trouble {
-    /// They take longer.
+    /// Each chunk of bytes is delayed by this duration.
     Slow(Duration),
-    /// They wait until the link is mended.
+    /// Bytes are held back until the link is healed.
     Cut,
 }
 
@@ -27,34 +27,34 @@ pub(crate) struct Links {
 
 #[derive(Default)]
 struct State {
-    /// By the ids of who speaks and who listens.
+    /// Active faults, keyed by the IDs of the sending and the receiving node.
     troubles: BTreeMap<(u64, u64), Trouble>,
-    /// All nodes have their ids: connections of those who had none are made anew.
+    /// True once all nodes have IDs. Connections opened without an ID are then closed, so that their nodes reconnect.
     are_known: bool,
 }
 
 impl Links {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("nobody panics with it")
+        self.state.lock().expect("the lock is not poisoned")
     }
 
     pub(crate) fn trouble(&self, from: u64, to: u64, trouble: Trouble) {
         self.state().troubles.insert((from, to), trouble);
     }
 
-    /// All links are well, and all nodes known.
+    /// Clears all faults, and records that every node now has an ID.
     pub(crate) fn mend(&self) {
         *self.state() = State { troubles: BTreeMap::new(), are_known: true };
         self.mended.notify_all();
     }
 
-    /// Takes connections to a node, and hands them on to where it listens.
+    /// Accepts connections for `node` on `listener`, and forwards them to the node's real address `to`.
     pub(crate) fn relay(self: &Arc<Self>, listener: TcpListener, node: u64, to: String) {
         let links = Arc::clone(self);
         std::thread::spawn(move || {
             for caller in listener.incoming().map_while(Result::ok) {
                 let (links, to) = (Arc::clone(&links), to.clone());
-                // Who does not reach it finds the connection closed.
+                // If the node is unreachable, the caller sees its connection close.
                 std::thread::spawn(move || links.connect(caller, node, &to));
             }
         });
@@ -63,7 +63,7 @@ impl Links {
     fn connect(self: Arc<Self>, mut caller: TcpStream, node: u64, to: &str) -> std::io::Result<()> {
         let mut greeting = [0; GREETING_LEN];
         caller.read_exact(&mut greeting)?;
-        let from = u64::from_le_bytes(*greeting.last_chunk().expect("it is longer"));
+        let from = u64::from_le_bytes(*greeting.last_chunk().expect("the handshake has at least eight bytes"));
         self.pass(from, node);
         let mut called = TcpStream::connect(to)?;
         called.write_all(&greeting)?;
@@ -86,11 +86,11 @@ impl Links {
         let _ = (source.shutdown(Shutdown::Both), sink.shutdown(Shutdown::Both));
     }
 
-    /// Returns when bytes may pass.
+    /// Blocks while the link from `from` to `to` is cut, then applies its delay.
     fn pass(&self, from: u64, to: u64) {
         let mut state = self.state();
         while let Some(Trouble::Cut) = state.troubles.get(&(from, to)) {
-            state = self.mended.wait(state).expect("nobody panics with it");
+            state = self.mended.wait(state).expect("the lock is not poisoned");
         }
         if let Some(Trouble::Slow(by)) = state.troubles.get(&(from, to)).copied() {
             drop(state);

@@ -1,5 +1,6 @@
-//! A cluster through the public API: what one node was given is on all of them, and stays when one goes. Here with real
-//! sockets; `simulation` has whatever can go wrong.
+//! Cluster tests through the public API: records sent to one node reach all nodes, and survive the loss of a node.
+//!
+//! Most of these tests use real sockets. The `simulation` module injects random faults in a simulated network.
 
 #[path = "../crash/random.rs"]
 mod random;
@@ -34,31 +35,31 @@ fn open(name: &str, address: &str, seeds: &[String]) -> Broker {
     Broker::builder().in_memory().cluster(cluster).open().expect("a node")
 }
 
-/// Waits until something is so.
+/// Polls `is_so` until it returns true. Panics after 60 seconds, with `what` in the message.
 fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     let since = Instant::now();
     while !is_so() {
-        assert!(since.elapsed() < Duration::from_secs(60), "{what} takes too long");
+        assert!(since.elapsed() < Duration::from_secs(60), "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
 #[test]
-fn what_one_node_was_given_is_on_all_of_them() {
+fn records_sent_to_one_node_reach_all_nodes() {
     let seeds = addresses(3);
     let nodes: Vec<_> = ["a", "b", "c"].iter().zip(&seeds).map(|(name, address)| open(name, address, &seeds)).collect();
-    let orders = nodes[0].topic("orders").partitions(3).create().expect("made");
+    let orders = nodes[0].topic("orders").partitions(3).create().expect("created");
     let mut producer = orders.producer().expect("a producer");
     for number in 0..100 {
         producer.send(Record::new(format!("order {number}").as_bytes())).expect("sent");
     }
     for node in &nodes {
         until("the topic", || node.topic("orders").open().is_ok());
-        let orders = node.topic("orders").open().expect("it is there");
+        let orders = node.topic("orders").open().expect("the topic exists");
         let mut reader = orders.consumer(Start::Earliest).build().expect("a reader");
         let mut seen = 0;
         while seen < 100 {
-            let batch = reader.poll(Duration::from_secs(30)).expect("polled").expect("there is more");
+            let batch = reader.poll(Duration::from_secs(30)).expect("polled").expect("more records");
             seen += batch.len();
         }
         assert_eq!(seen, 100);
@@ -73,20 +74,20 @@ fn sent(topic: &headwater::Topic, range: std::ops::Range<u32>) {
     }
 }
 
-/// All numbers that a node has in partition 0 of a topic, once there are so many.
+/// Reads a topic on `node` until at least `count` records have arrived. Returns their values as numbers.
 fn numbers(node: &Broker, topic: &str, count: usize) -> Vec<u32> {
     until("the topic", || node.topic(topic).open().is_ok());
-    let mut reader = node.topic(topic).open().expect("there").consumer(Start::Earliest).build().expect("a reader");
+    let mut reader = node.topic(topic).open().expect("exists").consumer(Start::Earliest).build().expect("a reader");
     let mut numbers = Vec::new();
     while numbers.len() < count {
-        let batch = reader.poll(Duration::from_secs(30)).expect("polled").expect("there is more");
+        let batch = reader.poll(Duration::from_secs(30)).expect("polled").expect("more records");
         numbers.extend(batch.iter().map(|record| u32::from_be_bytes(record.value().try_into().expect("four bytes"))));
     }
     numbers
 }
 
 #[test]
-fn a_node_that_was_gone_catches_up_and_the_others_go_on_without_it() {
+fn cluster_continues_without_a_node_which_later_catches_up() {
     let seeds = addresses(3);
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("a directory")).collect();
     let open = |at: usize| {
@@ -94,25 +95,25 @@ fn a_node_that_was_gone_catches_up_and_the_others_go_on_without_it() {
         Broker::builder().data_dir(dirs[at].path()).min_free_bytes(0).cluster(cluster).open().expect("a node")
     };
     let mut nodes: Vec<_> = (0..3).map(|at| Some(open(at))).collect();
-    let orders = nodes[1].as_ref().unwrap().topic("orders").create().expect("made");
+    let orders = nodes[1].as_ref().unwrap().topic("orders").create().expect("created");
     sent(&orders, 0..50);
     drop(orders);
-    // The first leads everything.
+    // The first node starts as the leader of all shards.
     nodes[0].take().unwrap().close(Duration::from_secs(10)).expect("closed");
-    let orders = nodes[1].as_ref().unwrap().topic("orders").open().expect("there");
+    let orders = nodes[1].as_ref().unwrap().topic("orders").open().expect("exists");
     let since = Instant::now();
     sent(&orders, 50..100);
-    println!("a leader's work went on after {:?}", since.elapsed());
+    println!("50 sends after the leader closed took {:?}", since.elapsed());
     nodes[0] = Some(open(0));
     let all: Vec<u32> = (0..100).collect();
     for node in nodes.iter().flatten() {
         assert_eq!(numbers(node, "orders", 100), all);
     }
     drop(orders);
-    // All of them, one after the other and at once.
+    // Stop all nodes, one after another, and restart them together.
     nodes.iter_mut().for_each(|node| drop(node.take()));
     let nodes: Vec<_> = (0..3).map(open).collect();
-    sent(&nodes[2].topic("orders").open().expect("there"), 100..150);
+    sent(&nodes[2].topic("orders").open().expect("exists"), 100..150);
     let all: Vec<u32> = (0..150).collect();
     nodes.iter().for_each(|node| assert_eq!(numbers(node, "orders", 150), all));
 }
@@ -125,38 +126,38 @@ fn a_cluster_of_one_grows_and_shrinks() {
         Broker::builder().in_memory().cluster(cluster).open().expect("a node")
     };
     let first = open("a", 0);
-    let orders = first.topic("orders").create().expect("made");
+    let orders = first.topic("orders").create().expect("created");
     sent(&orders, 0..500);
     let others = [open("b", 1), open("c", 2)];
     let all: Vec<u32> = (0..500).collect();
     others.iter().for_each(|node| assert_eq!(numbers(node, "orders", 500), all));
     let voters = |node: &Broker| node.cluster().unwrap().status().shards.iter().map(|shard| shard.voters.len()).min();
     until("three voters", || voters(&first) == Some(3));
-    first.cluster().unwrap().remove("b").expect("decided");
+    first.cluster().unwrap().remove("b").expect("committed");
     until("two voters", || voters(&first) == Some(2));
-    until("one less", || first.cluster().unwrap().status().members.len() == 2);
+    until("the member count to drop", || first.cluster().unwrap().status().members.len() == 2);
     sent(&others[1].topic("orders").open().unwrap(), 500..510);
     assert_eq!(numbers(&first, "orders", 510).len(), 510);
 }
 
 #[test]
-fn what_was_held_back_is_there_after_closing() {
+fn close_flushes_lingering_records() {
     let seeds = addresses(3);
     let mut nodes: Vec<_> =
         ["a", "b", "c"].iter().zip(&seeds).map(|(name, address)| open(name, address, &seeds)).collect();
-    let orders = nodes[0].topic("orders").create().expect("made");
+    let orders = nodes[0].topic("orders").create().expect("created");
     let mut producer = orders.producer_builder().linger(Duration::from_secs(600)).build().expect("a producer");
     let tickets: Vec<_> =
         (0..10_u32).map(|n| producer.send_nowait(Record::new(&n.to_be_bytes())).expect("taken")).collect();
     nodes.remove(0).close(Duration::from_secs(30)).expect("closed");
     for (ticket, offset) in tickets.into_iter().zip(0..) {
-        assert_eq!(ticket.wait().expect("it was decided"), offset);
+        assert_eq!(ticket.wait().expect("committed"), offset);
     }
     assert_eq!(numbers(&nodes[0], "orders", 10), (0..10).collect::<Vec<_>>());
 }
 
 #[test]
-fn what_a_node_has_lost_the_others_give_back() {
+fn lost_files_are_restored_from_other_nodes() {
     let seeds = addresses(3);
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("a directory")).collect();
     let open = |at: usize| {
@@ -164,11 +165,11 @@ fn what_a_node_has_lost_the_others_give_back() {
         Broker::builder().data_dir(dirs[at].path()).min_free_bytes(0).cluster(cluster).open().expect("a node")
     };
     let mut nodes: Vec<_> = (0..3).map(open).collect();
-    sent(&nodes[0].topic("orders").create().expect("made"), 0..100);
+    sent(&nodes[0].topic("orders").create().expect("created"), 0..100);
     assert_eq!(numbers(&nodes[2], "orders", 100).len(), 100);
     let all: Vec<u32> = (0..120).collect();
 
-    // The files of its partitions.
+    // Delete the node's partition files.
     nodes.pop().expect("the last").close(Duration::from_secs(10)).expect("closed");
     for partition in std::fs::read_dir(dirs[2].path().join("topics")).expect("listed") {
         for file in std::fs::read_dir(partition.expect("listed").path()).expect("listed") {
@@ -176,16 +177,16 @@ fn what_a_node_has_lost_the_others_give_back() {
         }
     }
     nodes.push(open(2));
-    sent(&nodes[0].topic("orders").open().expect("there"), 100..120);
+    sent(&nodes[0].topic("orders").open().expect("exists"), 100..120);
     assert_eq!(numbers(&nodes[2], "orders", 120), all);
 
-    // Everything: it comes back as another node.
+    // Delete the whole directory. The node rejoins with a new ID.
     drop(nodes.pop());
     std::fs::remove_dir_all(dirs[2].path()).expect("removed");
     nodes.push(open(2));
     assert_eq!(numbers(&nodes[2], "orders", 120), all);
     let status = || nodes[0].cluster().expect("a cluster").status();
-    until("the old one to be gone", || {
+    until("the old node ID to be removed", || {
         let status = status();
         status.members.len() == 3 && status.shards.iter().all(|shard| shard.voters == [1, 2, 4])
     });

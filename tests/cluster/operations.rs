@@ -1,4 +1,4 @@
-//! What those do who run a cluster: nodes close, leave, are replaced, run out of space, or are lost for ever.
+//! Cluster operations: nodes shut down, leave, are replaced, run out of space, or are lost permanently.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -22,7 +22,7 @@ fn open_at(name: &str, address: &str, seeds: &[String], dir: &Path) -> Broker {
     Broker::builder().data_dir(dir).min_free_bytes(0).cluster(cluster).open().expect("a node")
 }
 
-/// Whether each shard is led by the voter whose turn it is.
+/// Returns whether every shard has three voters, and leadership is distributed round-robin over them.
 fn is_spread(status: &ClusterStatus) -> bool {
     let is_due = |(at, shard): (usize, &headwater::ShardStatus)| {
         shard.voters.len() == 3 && shard.leader == Some(shard.voters[at % shard.voters.len()])
@@ -31,19 +31,19 @@ fn is_spread(status: &ClusterStatus) -> bool {
 }
 
 #[test]
-fn who_closes_hands_its_shards_over_and_gets_them_back() {
+fn closing_node_transfers_leadership_and_regains_it() {
     let seeds = addresses(3);
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("a directory")).collect();
     let open = |at: usize| open_at(NAMES[at], &seeds[at], &seeds, dirs[at].path());
     let mut nodes: Vec<_> = (0..3).map(open).collect();
-    nodes[0].topic("orders").partitions(6).create().expect("made");
+    nodes[0].topic("orders").partitions(6).create().expect("created");
     until("the topic", || nodes[1].topic("orders").open().is_ok());
-    let orders = nodes[1].topic("orders").open().expect("there");
+    let orders = nodes[1].topic("orders").open().expect("exists");
     until("the leaders to be spread", || is_spread(&status(&nodes[1])));
     let terms = |status: &ClusterStatus| status.shards.iter().map(|shard| shard.term).collect::<Vec<_>>();
     let before = terms(&status(&nodes[1]));
 
-    // Somebody sends all the while, to all shards.
+    // A producer sends to all shards throughout the shutdown.
     let is_over = AtomicBool::new(false);
     let longest = std::thread::scope(|scope| {
         let sending = scope.spawn(|| {
@@ -61,11 +61,11 @@ fn who_closes_hands_its_shards_over_and_gets_them_back() {
         let closing = scope.spawn(|| {
             nodes.remove(0).close(Duration::from_secs(10)).expect("closed");
             let is_led = |shard: &headwater::ShardStatus| shard.leader.is_some_and(|leader| leader != 1);
-            until("the others to lead", || status(&nodes[0]).shards.iter().all(is_led));
+            until("the other nodes to lead", || status(&nodes[0]).shards.iter().all(is_led));
         });
         let closed = closing.join();
         is_over.store(true, Ordering::Relaxed);
-        closed.and(sending.join()).expect("both went well")
+        closed.and(sending.join()).expect("neither thread panicked")
     });
     println!("while a leader closed, the longest send took {longest:?}");
     let after = terms(&status(&nodes[0]));
@@ -76,49 +76,49 @@ fn who_closes_hands_its_shards_over_and_gets_them_back() {
 }
 
 #[test]
-fn who_leaves_is_no_member_any_more_and_the_last_one_stays() {
+fn nodes_can_leave_except_the_last_one() {
     let seeds = addresses(3);
     let mut nodes: Vec<_> = NAMES.iter().zip(&seeds).map(|(name, address)| open(name, address, &seeds)).collect();
-    let orders = nodes[0].topic("orders").create().expect("made");
+    let orders = nodes[0].topic("orders").create().expect("created");
     sent(&orders, 0..10);
     for left in [2, 1] {
-        let node = nodes.pop().expect("there is one");
-        node.cluster().expect("a cluster").leave(Duration::from_secs(60)).expect("it left");
-        until("one less", || status(&nodes[0]).members.len() == left);
+        let node = nodes.pop().expect("at least one");
+        node.cluster().expect("a cluster").leave(Duration::from_secs(60)).expect("left the cluster");
+        until("the member count to drop", || status(&nodes[0]).members.len() == left);
         let refused =
             node.topic("orders").open().expect("a copy").producer().expect("a producer").send(Record::new("x"));
-        assert!(matches!(*refused.expect_err("it is no member").error, Error::NotAMember));
+        assert!(matches!(*refused.expect_err("the node has left").error, Error::NotAMember));
     }
     sent(&orders, 10..20);
     assert_eq!(numbers(&nodes[0], "orders", 20), (0..20).collect::<Vec<_>>());
-    let refused = nodes[0].cluster().expect("a cluster").leave(Duration::from_secs(60)).expect_err("it is the last");
+    let refused = nodes[0].cluster().expect("a cluster").leave(Duration::from_secs(60)).expect_err("the last member cannot leave");
     assert!(matches!(refused, Error::InvalidConfig { .. }), "{refused}");
 }
 
 #[test]
-fn a_batch_that_no_node_could_pass_on_is_refused_and_holds_nobody_up() {
+fn oversized_batch_is_rejected_without_blocking_others() {
     let seeds = addresses(3);
     let nodes: Vec<_> = NAMES.iter().zip(&seeds).map(|(name, address)| open(name, address, &seeds)).collect();
-    let orders = nodes[0].topic("orders").segment_bytes(64 << 20).max_message_bytes(12 << 20).create().expect("made");
+    let orders = nodes[0].topic("orders").segment_bytes(64 << 20).max_message_bytes(12 << 20).create().expect("created");
     let mut producer = orders.producer().expect("a producer");
     let long = vec![7; 9 << 20];
-    let refused = producer.send(Record::new(&long)).expect_err("it is too long");
+    let refused = producer.send(Record::new(&long)).expect_err("the record is too large to replicate");
     assert!(matches!(*refused.error, Error::InvalidRecord { .. }), "{refused}");
     drop(producer);
     sent(&orders, 0..10);
     assert_eq!(numbers(&nodes[2], "orders", 10), (0..10).collect::<Vec<_>>());
 }
 
-/// More than 10,000 entries: the new node begins with a checkpoint.
+/// The log has more than 10,000 entries, so the new node starts from a Raft snapshot.
 #[test]
-fn a_node_that_joins_gets_what_is_left_and_nothing_that_was_deleted() {
+fn joining_node_gets_only_undeleted_records() {
     let seeds = addresses(2);
     let open = |name: &str, at: usize| {
         let cluster = Cluster::new(name, &seeds[at]).seeds(&seeds[..1]).shards(1).insecure();
         Broker::builder().in_memory().cluster(cluster).open().expect("a node")
     };
     let first = open("a", 0);
-    let [gone, orders] = ["gone", "orders"].map(|name| first.topic(name).create().expect("made"));
+    let [gone, orders] = ["gone", "orders"].map(|name| first.topic(name).create().expect("created"));
     sent(&gone, 0..100);
     sent(&orders, 0..10_500);
     gone.delete_records_before(0, 100).expect("deleted");
@@ -126,35 +126,35 @@ fn a_node_that_joins_gets_what_is_left_and_nothing_that_was_deleted() {
     sent(&orders, 10_500..21_000);
     let second = open("b", 1);
     assert_eq!(numbers(&second, "orders", 16_000), (5_000..21_000).collect::<Vec<_>>());
-    until("it to vote", || status(&first).shards.iter().all(|shard| shard.voters.len() == 2));
+    until("the new node to become a voter", || status(&first).shards.iter().all(|shard| shard.voters.len() == 2));
     sent(&gone, 100..101);
     assert_eq!(numbers(&second, "gone", 1), [100]);
 }
 
 #[test]
-fn a_node_elsewhere_takes_the_place_of_one_that_is_lost_by_its_name() {
+fn node_at_new_address_replaces_lost_node_by_name() {
     let seeds = addresses(4);
     let mut nodes: Vec<_> = NAMES.iter().zip(&seeds).map(|(name, address)| open(name, address, &seeds[..3])).collect();
-    sent(&nodes[0].topic("orders").create().expect("made"), 0..10);
+    sent(&nodes[0].topic("orders").create().expect("created"), 0..10);
     drop(nodes.pop());
     nodes.push(open("c", &seeds[3], &seeds[..3]));
     assert_eq!(numbers(&nodes[2], "orders", 10), (0..10).collect::<Vec<_>>());
-    until("it to vote in place of the other", || {
+    until("the new node to replace the old voter", || {
         let status = status(&nodes[0]);
         status.members.len() == 3 && status.shards.iter().all(|shard| shard.voters == [1, 2, 4])
     });
 }
 
 #[test]
-fn a_node_with_a_members_name_is_told_so_and_takes_its_place_once_that_is_gone() {
+fn duplicate_node_name_is_rejected_until_original_stops() {
     let seeds = addresses(3);
     let mut nodes: Vec<_> = NAMES.iter().zip(&seeds).map(|(name, address)| open(name, address, &seeds)).collect();
-    sent(&nodes[0].topic("orders").create().expect("made"), 0..10);
+    sent(&nodes[0].topic("orders").create().expect("created"), 0..10);
     until("three members", || status(&nodes[0]).members.len() == 3);
 
     let twin = Cluster::new("c", "127.0.0.1:0").seeds(&seeds).bootstrap_expect(3).insecure();
     let twin = Broker::builder().in_memory().cluster(twin).open().expect("a node");
-    until("it to be told", || {
+    until("the node to report the name conflict", || {
         status(&twin).failure.is_some_and(|why| why.contains("\"c\"") && why.contains(&seeds[2]))
     });
     drop(nodes.pop());
@@ -163,39 +163,39 @@ fn a_node_with_a_members_name_is_told_so_and_takes_its_place_once_that_is_gone()
 }
 
 #[test]
-fn one_that_is_left_of_a_cluster_goes_on_alone_and_mixes_with_no_other() {
+fn forced_new_cluster_stays_separate_from_old_cluster() {
     let seeds = addresses(4);
     let dirs: Vec<_> = (0..4).map(|_| tempfile::tempdir().expect("a directory")).collect();
     let nodes: Vec<_> = (0..3).map(|at| open_at(NAMES[at], &seeds[at], &seeds[..3], dirs[at].path())).collect();
-    sent(&nodes[0].topic("orders").create().expect("made"), 0..100);
+    sent(&nodes[0].topic("orders").create().expect("created"), 0..100);
     assert_eq!(numbers(&nodes[2], "orders", 100).len(), 100);
-    let lost = status(&nodes[2]).cluster.expect("it has a place");
+    let lost = status(&nodes[2]).cluster.expect("a cluster ID");
     drop(nodes);
 
     let recover = |lost: &str| {
         let cluster = Cluster::new("c", &seeds[2]).insecure().recover_alone(lost);
         Broker::builder().data_dir(dirs[2].path()).min_free_bytes(0).cluster(cluster).open()
     };
-    assert!(matches!(recover("00"), Err(Error::InvalidConfig { .. })), "it was never in that cluster");
-    let left = recover(&lost).expect("it goes on");
-    sent(&left.topic("orders").open().expect("there"), 100..110);
+    assert!(matches!(recover("00"), Err(Error::InvalidConfig { .. })), "the node never belonged to that cluster");
+    let left = recover(&lost).expect("recovered");
+    sent(&left.topic("orders").open().expect("exists"), 100..110);
     assert_eq!(numbers(&left, "orders", 110), (0..110).collect::<Vec<_>>());
-    until("it to be alone", || status(&left).members.iter().map(|member| &*member.name).eq(["c"]));
+    until("the node to be the only member", || status(&left).members.iter().map(|member| &*member.name).eq(["c"]));
     left.close(Duration::from_secs(10)).expect("closed");
-    assert!(matches!(recover(&lost), Err(Error::InvalidConfig { .. })), "it would be another cluster each time");
+    assert!(matches!(recover(&lost), Err(Error::InvalidConfig { .. })), "repeating the recovery would create another cluster");
 
-    // One of the old cluster comes back, and a new one joins.
+    // A node of the old cluster restarts, and a new node joins.
     let left = open_at("c", &seeds[2], &seeds[2..3], dirs[2].path());
     let old = open_at("a", &seeds[0], &seeds[..3], dirs[0].path());
     let new = open_at("d", &seeds[3], &seeds[2..3], dirs[3].path());
     assert_eq!(numbers(&new, "orders", 110).len(), 110);
     until("two members", || status(&left).shards.iter().all(|shard| shard.voters.len() == 2));
     assert_ne!(status(&old).cluster, status(&left).cluster);
-    assert!(status(&left).members.iter().map(|member| &*member.name).eq(["c", "d"]), "the old one is in");
+    assert!(status(&left).members.iter().map(|member| &*member.name).eq(["c", "d"]), "a node of the old cluster has joined");
 }
 
 #[test]
-fn a_node_without_space_waits_for_it_and_the_others_do_not() {
+fn node_with_full_disk_waits_without_blocking_others() {
     let seeds = addresses(3);
     let disks: Vec<_> = (0..3).map(|_| Simulated::memory()).collect();
     let open = |at: usize| {
@@ -204,30 +204,30 @@ fn a_node_without_space_waits_for_it_and_the_others_do_not() {
         broker.cluster(cluster).open().expect("a node")
     };
     let nodes: Vec<_> = (0..3).map(open).collect();
-    let orders = nodes[0].topic("orders").segment_bytes(64 << 10).create().expect("made");
+    let orders = nodes[0].topic("orders").segment_bytes(64 << 10).create().expect("created");
     until("the leaders to be spread", || is_spread(&status(&nodes[1])));
-    // It leads: that of the topic's partition.
-    let leader = status(&nodes[0]).leader_of(&orders, 0).expect("somebody leads") as usize - 1;
+    // Fill the disk of the node that leads the topic's partition.
+    let leader = status(&nodes[0]).leader_of(&orders, 0).expect("a leader") as usize - 1;
     disks[leader].set_capacity(0);
     let node = &nodes[(leader + 1) % 3];
     until("the topic", || node.topic("orders").open().is_ok());
-    let orders = node.topic("orders").open().expect("there");
+    let orders = node.topic("orders").open().expect("exists");
     sent(&orders, 0..200);
-    assert!(status(&nodes[leader]).is_short_of_space, "it has written 200 records into nothing");
+    assert!(status(&nodes[leader]).is_short_of_space, "the node has not noticed its full disk after 200 records");
     assert!(!status(node).is_short_of_space);
     let is_in_sync =
         |status: ClusterStatus| status.shards.iter().any(|shard| shard.in_sync.contains(&(leader as u64 + 1)));
-    until("it to be out of sync in every shard", || !is_in_sync(status(node)));
+    until("the node to be out of sync in every shard", || !is_in_sync(status(node)));
     assert_eq!(numbers(node, "orders", 200).len(), 200);
     disks[leader].set_capacity(u64::MAX);
     assert_eq!(numbers(&nodes[leader], "orders", 200), (0..200).collect::<Vec<_>>());
-    until("it to be well again", || !status(&nodes[leader]).is_short_of_space);
+    until("the node to have space again", || !status(&nodes[leader]).is_short_of_space);
 }
 
-/// The first founder notes three times who it is, the last time when the cluster has begun. Where that failed it led on and
-/// answered nothing.
+/// The first node persists its identity three times, the last time after the cluster has bootstrapped. If that write
+/// fails, the node must not stay leader while it serves no requests.
 #[test]
-fn a_founder_whose_disk_is_full_or_fails_when_the_cluster_has_begun_holds_nobody_up() {
+fn disk_failure_during_bootstrap_does_not_block_cluster() {
     for is_full in [true, false] {
         let seeds = addresses(3);
         let disks: Vec<_> = (0..3).map(|_| Simulated::memory()).collect();
@@ -247,75 +247,75 @@ fn a_founder_whose_disk_is_full_or_fails_when_the_cluster_has_begun_holds_nobody
             broker.cluster(cluster).open().expect("a node")
         };
         let nodes: Vec<_> = (0..3).map(open).collect();
-        sent(&nodes[1].topic("orders").partitions(6).create().expect("made"), 0..20);
+        sent(&nodes[1].topic("orders").partitions(6).create().expect("created"), 0..20);
     }
 }
 
 #[test]
-fn a_node_is_ready_while_it_is_in_touch_with_most_others() {
+fn node_is_ready_only_while_it_has_quorum() {
     let seeds = addresses(3);
     let mut nodes = vec![open("a", &seeds[0], &seeds)];
-    assert_eq!(nodes[0].unready().expect("told"), [Unready::NoMajority], "there is no cluster yet");
+    assert_eq!(nodes[0].unready().expect("queried"), [Unready::NoMajority], "there is no cluster yet");
     nodes.extend((1..3).map(|at| open(NAMES[at], &seeds[at], &seeds)));
-    until("all to be ready", || nodes.iter().all(|node| node.unready().expect("told").is_empty()));
+    until("all nodes to be ready", || nodes.iter().all(|node| node.unready().expect("queried").is_empty()));
     let port = nodes[0].observe("127.0.0.1:0").expect("a port");
     nodes.truncate(1);
-    until("it to say so", || nodes[0].unready().expect("told") == [Unready::NoMajority]);
-    let mut monitor = TcpStream::connect(port.addr()).expect("it listens");
-    monitor.write_all(b"GET /ready HTTP/1.1\r\nHost: localhost\r\n\r\n").expect("it reads");
+    until("the node to report the lost quorum", || nodes[0].unready().expect("queried") == [Unready::NoMajority]);
+    let mut monitor = TcpStream::connect(port.addr()).expect("connected");
+    monitor.write_all(b"GET /ready HTTP/1.1\r\nHost: localhost\r\n\r\n").expect("write the request");
     let mut answer = String::new();
     monitor.read_to_string(&mut answer).expect("text");
     assert!(answer.starts_with("HTTP/1.1 503 ") && answer.contains("most others"), "{answer}");
 }
 
-/// What was written there alone, the others would not have, and later records of theirs would stand in its place.
+/// Records written by a standalone broker would be missing on the other nodes, which would reuse their offsets.
 #[test]
-fn a_members_directory_is_opened_as_a_node_or_read_without_a_broker() {
+fn cluster_directory_rejects_standalone_broker_but_allows_inspection() {
     let (seeds, dir) = (addresses(1), tempfile::tempdir().expect("a directory"));
     let node = open_at("a", &seeds[0], &seeds, dir.path());
-    sent(&node.topic("orders").create().expect("made"), 0..10);
+    sent(&node.topic("orders").create().expect("created"), 0..10);
     node.close(Duration::from_secs(10)).expect("closed");
 
-    let refused = Broker::open(dir.path()).expect_err("it belongs to a cluster");
+    let refused = Broker::open(dir.path()).expect_err("the directory belongs to a cluster");
     assert!(matches!(&refused, Error::MemberDirectory { path } if path == dir.path()), "{refused}");
-    let directory = Directory::open(dir.path()).expect("it can be looked at");
+    let directory = Directory::open(dir.path()).expect("open for inspection");
     let orders = directory.partitions().into_iter().find(|partition| partition.topic.as_str() == "orders");
-    let report = directory.read(&orders.expect("it is listed"), |_| ControlFlow::Continue(())).expect("it can be read");
+    let report = directory.read(&orders.expect("the partition is listed"), |_| ControlFlow::Continue(())).expect("read");
     assert_eq!((report.records, report.damaged), (10, 0));
     let node = open_at("a", &seeds[0], &seeds, dir.path());
     assert_eq!(numbers(&node, "orders", 10), (0..10).collect::<Vec<_>>());
 }
 
-/// A file takes its room for as long as it is mapped.
+/// A deleted file uses disk space for as long as it is mapped.
 #[test]
 #[cfg(target_os = "linux")]
-fn every_shard_lets_go_of_the_files_of_a_deleted_topic() {
+fn every_shard_unmaps_files_of_deleted_topic() {
     let dir = tempfile::tempdir().expect("a directory");
     let cluster = Cluster::new("a", "127.0.0.1:0").insecure();
     let node = Broker::builder().data_dir(dir.path()).min_free_bytes(0).cluster(cluster).open().expect("a node");
-    let orders = node.topic("orders").partitions(2).create().expect("made");
+    let orders = node.topic("orders").partitions(2).create().expect("created");
     for partition in 0..2 {
         orders.producer().expect("a producer").send(Record::new("paid").partition(partition)).expect("sent");
     }
     let id = orders.id().to_string();
-    let is_mapped = || std::fs::read_to_string("/proc/self/maps").expect("Linux has it").contains(&id);
+    let is_mapped = || std::fs::read_to_string("/proc/self/maps").expect("read the memory mappings").contains(&id);
     assert!(is_mapped());
     drop(orders);
     node.delete_topic("orders").expect("deleted");
-    until("its files to go", || !is_mapped());
+    until("the files to be unmapped", || !is_mapped());
 }
 
-/// Both panicked: "cannot start a runtime from within a runtime".
+/// Neither may panic with "cannot start a runtime from within a runtime".
 #[test]
-fn a_node_and_a_visitor_are_opened_and_dropped_in_a_task() {
+fn node_and_client_open_and_drop_in_async_task() {
     use tokio::runtime::Builder;
     for mut runtime in [Builder::new_current_thread(), Builder::new_multi_thread()] {
         runtime.enable_all().build().expect("a runtime").block_on(async {
             let node = open("a", "127.0.0.1:0", &[]);
-            sent(&node.topic("orders").create().expect("made"), 0..3);
-            until("it to be a member", || !status(&node).members.is_empty());
+            sent(&node.topic("orders").create().expect("created"), 0..3);
+            until("the node to become a member", || !status(&node).members.is_empty());
             let address = status(&node).members.remove(0).address;
-            let visitor = Broker::connect([&address]).insecure().open().expect("let in");
+            let visitor = Broker::connect([&address]).insecure().open().expect("connected");
             assert_eq!(numbers(&visitor, "orders", 3), [0, 1, 2]);
             let twin = Broker::builder().in_memory().cluster(Cluster::new("b", address).insecure()).open();
             assert!(matches!(twin, Err(Error::Listen { .. })), "{twin:?}");
@@ -323,14 +323,14 @@ fn a_node_and_a_visitor_are_opened_and_dropped_in_a_task() {
     }
 }
 
-/// A node on which the deletion came first took "closed" for a failure of its own, and gave up. And the deletion
-/// waited for a sender that waited for it.
+/// A node that applies the deletion before a send must not treat the closed log as its own failure. The deletion and a
+/// sender must also not wait for each other.
 #[test]
-fn topics_are_deleted_while_somebody_sends_to_them() {
+fn topics_can_be_deleted_during_sends() {
     let seeds = addresses(3);
     let nodes: Vec<_> = NAMES.iter().zip(&seeds).map(|(name, address)| open(name, address, &seeds)).collect();
     for _ in 0..20 {
-        let orders = &nodes[0].topic("orders").partitions(3).segment_bytes(64 << 10).create().expect("made");
+        let orders = &nodes[0].topic("orders").partitions(3).segment_bytes(64 << 10).create().expect("created");
         std::thread::scope(|scope| {
             for partition in 0..3 {
                 let mut producer = orders.producer().expect("a producer");

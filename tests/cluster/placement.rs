@@ -1,5 +1,5 @@
-//! More members than replicas: each has a part of the shards, they move as members come and go, and nobody who sends or
-//! reads can tell.
+//! Clusters with more members than replicas. Each member holds some of the shards, and shards move as members join and
+//! leave, without any effect on producers and consumers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,12 +12,12 @@ use headwater::{Broker, Cluster, ClusterStatus, Record, Start, Topic, Unready};
 
 use crate::{addresses, until};
 
-/// And as many partitions: each shard has one.
+/// Number of shards, and also of partitions per topic, so that each shard has one partition.
 const SHARDS: u32 = 6;
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Whether each shard is where it is to be and in sync, as far as one node knows, and that has the records of its own and no
-/// others.
+/// Returns whether, in one node's view, every shard is on its preferred nodes and in sync, and the node stores only the
+/// metadata shard and the shards in which it votes.
 pub(crate) fn is_placed(status: &ClusterStatus) -> bool {
     let Some(node) = status.node.filter(|_| !status.shards.is_empty()) else { return false };
     status.shards.iter().enumerate().all(|(at, shard)| {
@@ -31,7 +31,7 @@ pub(crate) fn status(node: &Broker) -> ClusterStatus {
     node.cluster().expect("a cluster").status()
 }
 
-/// Five machines, of which the first founds the cluster.
+/// Addresses and disks for five nodes. The first node bootstraps the cluster.
 struct Machines {
     addresses: Vec<String>,
     disks: Vec<Simulated>,
@@ -59,22 +59,22 @@ impl Machines {
         Broker::builder().fs(self.disks[at].clone()).data_dir("/data").min_free_bytes(0).cluster(cluster).open()
     }
 
-    /// Opens some, and waits until the shards are spread over them.
+    /// Opens `count` nodes and waits until the shards are spread over them.
     fn open_all(&self, count: usize) -> Vec<Broker> {
         let nodes: Vec<_> = (0..count).map(|at| self.open(at)).collect();
         until_spread(&nodes);
         nodes
     }
 
-    /// Sends to another topic until a machine's log has let go of all that was sent so far.
+    /// Sends to another topic until node `at` has truncated all of its current Raft log segments.
     fn until_checkpointed(&self, at: usize, node: &Broker) {
         let segments = || self.disks[at].list("/data/cluster/log".as_ref()).expect("listed");
-        let other = node.topic("other").partitions(SHARDS).create().expect("made");
+        let other = node.topic("other").partitions(SHARDS).create().expect("created");
         send(&other, 0..50);
         let old: Vec<_> =
             segments().into_iter().filter(|name| name.starts_with('0') && name.ends_with(".log")).collect();
         send(&other, 50..100);
-        until("checkpoints", || !segments().iter().any(|name| old.contains(name)));
+        until("Raft log truncation", || !segments().iter().any(|name| old.contains(name)));
     }
 
     fn files(&self, at: usize, topic: &Topic, partition: u32) -> Vec<String> {
@@ -86,9 +86,9 @@ impl Machines {
         self.files(at, topic, partition).iter().any(|name| name.ends_with(".log"))
     }
 
-    /// A partition that a machine has no records of.
+    /// Returns a partition of which node `at` stores no records.
     fn remote(&self, at: usize, topic: &Topic) -> u32 {
-        (0..SHARDS).find(|partition| !self.has_records(at, topic, *partition)).expect("it has not all")
+        (0..SHARDS).find(|partition| !self.has_records(at, topic, *partition)).expect("the node lacks a partition")
     }
 }
 
@@ -102,10 +102,10 @@ fn until_spread(nodes: &[Broker]) {
 }
 
 fn orders(node: &Broker) -> Topic {
-    node.topic("orders").partitions(SHARDS).segment_bytes(64 << 10).open_or_create().expect("there")
+    node.topic("orders").partitions(SHARDS).segment_bytes(64 << 10).open_or_create().expect("exists")
 }
 
-/// Sends each of the numbers to each partition.
+/// Sends each number in `numbers` to every partition.
 fn send(topic: &Topic, numbers: std::ops::Range<u64>) {
     let mut producer = topic.producer().expect("a producer");
     for (number, partition) in numbers.flat_map(|number| (0..SHARDS).map(move |partition| (number, partition))) {
@@ -118,7 +118,7 @@ fn value(number: u64) -> Vec<u8> {
     number.to_be_bytes().repeat(250)
 }
 
-/// A reader, and how far it is in each partition.
+/// A consumer, with the next expected offset in each partition.
 struct Reader(headwater::Consumer, [u64; SHARDS as usize]);
 
 impl Reader {
@@ -128,7 +128,7 @@ impl Reader {
 
     fn read_to(&mut self, end: u64) {
         while self.1.iter().any(|next| *next < end) {
-            for record in &self.0.poll(PATIENCE).expect("polled").expect("there is more") {
+            for record in &self.0.poll(PATIENCE).expect("polled").expect("more records") {
                 let next = &mut self.1[record.partition() as usize];
                 assert!(record.offset() == *next && record.value() == value(*next), "{record:?} is not number {next}");
                 *next += 1;
@@ -138,7 +138,7 @@ impl Reader {
 }
 
 #[test]
-fn a_cluster_grows_from_one_to_five_and_back_while_somebody_sends_and_reads() {
+fn cluster_grows_to_five_and_shrinks_under_load() {
     let machines = Machines::new();
     let first = machines.open(0);
     let (topic, mut reader, is_over) = (orders(&first), Reader::new(&first), AtomicBool::new(false));
@@ -149,12 +149,12 @@ fn a_cluster_grows_from_one_to_five_and_back_while_somebody_sends_and_reads() {
             nodes.extend((nodes.len()..count).map(|at| machines.open(at)));
             until_spread(&nodes);
         }
-        // The first shard, and three fifths of the others.
+        // Each node has the metadata shard and three of the other five.
         let kept = |at| (0..SHARDS).filter(|partition| machines.has_records(at, &topic, *partition)).count();
-        until("each to have its share", || (0..5).all(|at| kept(at) == 4));
+        until("each node to hold four partitions", || (0..5).all(|at| kept(at) == 4));
         nodes.iter().for_each(|node| Reader::new(node).read_to(50));
         for node in nodes.drain(1..) {
-            node.cluster().expect("a cluster").leave(PATIENCE).expect("it left");
+            node.cluster().expect("a cluster").leave(PATIENCE).expect("left the cluster");
         }
     };
     let sent = std::thread::scope(|scope| {
@@ -163,19 +163,20 @@ fn a_cluster_grows_from_one_to_five_and_back_while_somebody_sends_and_reads() {
             numbers.fold(50, |_, number| {
                 send(&topic, number..number + 1);
                 reader.read_to(number + 1);
-                std::thread::sleep(Duration::from_millis(20)); // All of it is kept in memory.
+                // Limit the rate, because the simulated disks keep everything in memory.
+                std::thread::sleep(Duration::from_millis(20));
                 number + 1
             })
         });
         let changed = scope.spawn(grow_and_shrink).join();
         is_over.store(true, Ordering::Relaxed);
-        changed.and(sending.join()).expect("both went well")
+        changed.and(sending.join()).expect("neither thread panicked")
     });
     Reader::new(&first).read_to(sent);
 }
 
 #[test]
-fn queues_and_named_producers_work_on_a_node_that_has_no_replica_also_after_a_restart() {
+fn queues_and_idempotent_producers_work_without_local_replica() {
     let machines = Machines::new();
     let mut nodes = machines.open_all(4);
     send(&orders(&nodes[3]), 0..2);
@@ -187,7 +188,7 @@ fn queues_and_named_producers_work_on_a_node_that_has_no_replica_also_after_a_re
     assert!(is_new(&nodes[0], 7));
     nodes.pop().expect("the last").close(PATIENCE).expect("closed");
     let last = machines.open(3);
-    assert_eq!(orders(&last).offsets(partition).expect("others know"), 0..3);
+    assert_eq!(orders(&last).offsets(partition).expect("offsets from another node"), 0..3);
     assert_eq!([is_new(&last, 7), is_new(&last, 8)], [false, true]);
 
     let mailers = last.queue("mailers").topic("orders").build().expect("a queue");
@@ -197,26 +198,26 @@ fn queues_and_named_producers_work_on_a_node_that_has_no_replica_also_after_a_re
 }
 
 #[test]
-fn old_records_go_also_where_the_coordinator_has_no_replica() {
+fn retention_works_when_coordinator_has_no_replica() {
     let machines = Machines::new();
     let nodes = machines.open_all(5);
     let topic = orders(&nodes[0]);
     send(&topic, 0..100);
     let all_begin_behind = |offset| {
         nodes.iter().for_each(|node| drop(node.housekeep()));
-        (0..SHARDS).all(|partition| topic.offsets(partition).expect("told").start > offset)
+        (0..SHARDS).all(|partition| topic.offsets(partition).expect("queried").start > offset)
     };
     topic.alter(|config| config.retention.records = Some(60)).expect("altered");
-    until("the first segments to go", || all_begin_behind(0));
+    until("the first segments to be deleted", || all_begin_behind(0));
 
     topic.alter(|config| config.retention.until_consumed = true).expect("altered");
     nodes[0].group("billing").reset(Start::Latest, ["orders"]).expect("set");
-    until("what was consumed to go", || all_begin_behind(50));
+    until("the consumed records to be deleted", || all_begin_behind(50));
 }
 
-/// It stayed empty until somebody wrote to it.
+/// The replica must not stay empty until the next write to the partition.
 #[test]
-fn a_lost_partition_comes_back_though_nobody_writes_to_it() {
+fn lost_partition_is_restored_without_new_writes() {
     let machines = Machines::new();
     let mut nodes = machines.open_all(3);
     let topic = orders(&nodes[0]);
@@ -229,9 +230,9 @@ fn a_lost_partition_comes_back_though_nobody_writes_to_it() {
     Reader::new(&machines.open(2)).read_to(3);
 }
 
-/// It was told that its group's offset is out of range.
+/// The consumer must not get an out-of-range error for the group's committed offset.
 #[test]
-fn a_consumer_that_moves_to_a_node_that_is_behind_waits_for_it() {
+fn consumer_on_lagging_node_waits_for_catch_up() {
     let machines = Machines::new();
     let nodes = machines.open_all(3);
     let (topic, _there) = (orders(&nodes[0]), orders(&nodes[2]));
@@ -239,8 +240,8 @@ fn a_consumer_that_moves_to_a_node_that_is_behind_waits_for_it() {
     send(&topic, 0..3);
     nodes[0].group("billing").reset(Start::Latest, ["orders"]).expect("set");
     let mut billing = nodes[2].consumer("billing", Start::Earliest).topics(["orders"]).build().expect("a member");
-    until("it to have the partitions", || {
-        assert!(billing.poll(Duration::from_millis(50)).expect("it waits").is_none());
+    until("the consumer to own all partitions", || {
+        assert!(billing.poll(Duration::from_millis(50)).expect("the poll waits without an error").is_none());
         billing.positions().len() == SHARDS as usize
     });
     machines.disks[2].set_capacity(u64::MAX);
@@ -249,14 +250,14 @@ fn a_consumer_that_moves_to_a_node_that_is_behind_waits_for_it() {
 }
 
 #[test]
-fn one_that_goes_on_alone_has_its_own_shards_and_the_others_are_empty() {
+fn forced_new_cluster_keeps_local_shards_and_empties_others() {
     let machines = Machines::new();
     let mut nodes = machines.open_all(1);
     send(&orders(&nodes[0]), 0..100);
     nodes.extend((1..5).map(|at| machines.open(at)));
     until_spread(&nodes);
-    let (lost, remote) = (status(&nodes[0]).cluster.expect("it has one"), machines.remote(0, &orders(&nodes[0])));
-    // A group and a queue are further there than this node has ever been.
+    let (lost, remote) = (status(&nodes[0]).cluster.expect("a cluster ID"), machines.remote(0, &orders(&nodes[0])));
+    // In the remote partition, move a group and a queue to offsets that this node has never stored.
     nodes[0].group("mailers").reset(Start::Latest, ["orders"]).expect("set");
     orders(&nodes[0]).producer().expect("a producer").send(Record::new("lost").partition(remote)).expect("sent");
     nodes[0].group("billing").reset(Start::Latest, ["orders"]).expect("set");
@@ -266,28 +267,28 @@ fn one_that_goes_on_alone_has_its_own_shards_and_the_others_are_empty() {
     };
     work(&nodes[0], 1);
     drop(nodes);
-    // It is interrupted before it has led, and the next start does the rest.
+    // Interrupt the recovery before the node becomes leader. The next start must finish it.
     let hasty = machines.cluster(0).recover_alone(lost).request_timeout(Duration::from_millis(1));
-    assert_eq!(machines.try_open(0, hasty).expect_err("it takes longer").kind(), "timeout");
+    assert_eq!(machines.try_open(0, hasty).expect_err("recovery takes longer than 1 ms").kind(), "timeout");
     let left = machines.open(0);
     let topic = orders(&left);
     send(&topic, 100..101);
-    assert!(topic.offsets(remote).expect("told").start > 0);
-    assert_eq!((0..SHARDS).filter(|partition| topic.offsets(*partition).expect("told").start == 0).count(), 4);
+    assert!(topic.offsets(remote).expect("queried").start > 0);
+    assert_eq!((0..SHARDS).filter(|partition| topic.offsets(*partition).expect("queried").start == 0).count(), 4);
     let billing = left.consumer("billing", Start::Earliest).topics(["orders"]).build().expect("a member");
     Reader(billing, [100; SHARDS as usize]).read_to(101);
     work(&left, SHARDS);
 }
 
-/// It waited for others to bring it.
+/// The node must not wait for other replicas to supply the missing records.
 #[test]
-fn one_that_goes_on_alone_does_so_without_the_lost_end_of_a_partition() {
+fn forced_new_cluster_continues_without_lost_partition_tail() {
     let machines = Machines::new();
     let node = machines.open_all(1).remove(0);
     let topic = orders(&node);
     send(&topic, 0..50);
     machines.until_checkpointed(0, &node);
-    let lost = status(&node).cluster.expect("it has one");
+    let lost = status(&node).cluster.expect("a cluster ID");
     node.close(PATIENCE).expect("closed");
     machines.files(0, &topic, 2).iter().for_each(|file| machines.disks[0].remove(file.as_ref()).expect("removed"));
     let left = machines.open_as(0, machines.cluster(0).recover_alone(lost));
@@ -295,100 +296,100 @@ fn one_that_goes_on_alone_does_so_without_the_lost_end_of_a_partition() {
     Reader(Reader::new(&left).0, [0, 0, 50, 0, 0, 0]).read_to(51);
 }
 
-/// A node with 1.8 MB, and one that has just joined it and takes twelve seconds for them.
+/// Returns a node with 1.8 MB of records, and a node that has just joined and needs twelve seconds to copy them.
 fn one_and_a_slow_one(machines: &Machines) -> [Broker; 2] {
     let first = machines.open_all(1).remove(0);
     send(&orders(&first), 0..50);
     machines.until_checkpointed(0, &first);
     let second = machines.open_as(1, machines.cluster(1).catch_up_rate(150_000.try_into().expect("not 0")));
-    until("it to be a member", || status(&second).members.len() == 2);
+    until("the second node to join", || status(&second).members.len() == 2);
     [first, second]
 }
 
-/// It was told nothing more of the first shard, and could hand over no other.
+/// The leaving node must keep receiving the metadata shard until it has transferred the other shards.
 #[test]
-fn the_only_voter_leaves_while_its_heir_is_still_catching_up() {
+fn only_voter_leaves_while_successor_is_catching_up() {
     let machines = Machines::new();
     let ([first, second], since) = (one_and_a_slow_one(&machines), Instant::now());
     Reader::new(&second).read_to(50);
-    first.cluster().expect("a cluster").leave(PATIENCE).expect("it left");
-    assert!(since.elapsed() > Duration::from_secs(5), "all came in {:?}", since.elapsed());
+    first.cluster().expect("a cluster").leave(PATIENCE).expect("left the cluster");
+    assert!(since.elapsed() > Duration::from_secs(5), "the throttled catch-up took only {:?}", since.elapsed());
     send(&orders(&second), 50..51);
     Reader::new(&second).read_to(51);
 }
 
-/// They were acked, and readers were given what had been copied to those offsets.
+/// New records must not be acknowledged at offsets that already hold copied records.
 #[test]
-fn one_that_goes_on_alone_with_half_a_copy_stores_new_records() {
+fn forced_new_cluster_with_partial_copy_stores_new_records() {
     let machines = Machines::new();
     let nodes = one_and_a_slow_one(&machines);
-    let topics = [orders(&nodes[1]), nodes[1].topic("other").open().expect("there")];
+    let topics = [orders(&nodes[1]), nodes[1].topic("other").open().expect("exists")];
     let copied = |topic: &Topic| (0..SHARDS).filter(|at| machines.has_records(1, topic, *at)).count();
     until("a part to be copied", || topics.iter().any(|topic| copied(topic) > 1));
-    let lost = status(&nodes[1]).cluster.expect("it has one");
+    let lost = status(&nodes[1]).cluster.expect("a cluster ID");
     drop((topics, nodes));
     let left = machines.open_as(1, machines.cluster(1).recover_alone(lost));
-    for topic in ["orders", "other"].map(|name| left.topic(name).open().expect("there")) {
+    for topic in ["orders", "other"].map(|name| left.topic(name).open().expect("exists")) {
         for partition in 0..SHARDS {
             let at = topic.producer().expect("a producer").send(Record::new("new").partition(partition)).expect("sent");
-            assert_eq!(topic.offsets(partition).expect("told").end, at.offset + 1);
+            assert_eq!(topic.offsets(partition).expect("queried").end, at.offset + 1);
         }
     }
 }
 
 #[test]
-fn a_node_without_a_vote_notices_that_it_is_alone_and_that_it_was_removed() {
+fn non_voter_detects_removal_and_loss_of_quorum() {
     let machines = Machines::new();
     let mut nodes = machines.open_all(5);
     nodes.pop().expect("the last").close(PATIENCE).expect("closed");
-    nodes[0].cluster().expect("a cluster").remove("n4").expect("decided");
+    nodes[0].cluster().expect("a cluster").remove("n4").expect("committed");
     until_spread(&nodes);
     let removed = machines.open(4);
-    until("it to hear of it", || status(&removed).failure.is_some());
+    until("the node to learn of its removal", || status(&removed).failure.is_some());
 
     let learner = status(&nodes[0]).shards[0].learners[0];
     nodes.retain(|node| status(node).node == Some(learner));
-    until("it to say so", || nodes[0].unready().expect("told") == [Unready::NoMajority]);
+    until("the learner to report the lost quorum", || nodes[0].unready().expect("queried") == [Unready::NoMajority]);
 }
 
-/// It asked for the records for ever.
+/// The joining node must not keep requesting the records of the deleted topic.
 #[test]
-fn a_node_joins_by_a_checkpoint_that_has_a_topic_which_was_deleted_since() {
+fn node_joins_from_snapshot_containing_deleted_topic() {
     let machines = Machines::new();
     let mut nodes = machines.open_all(1);
     send(&orders(&nodes[0]), 0..3);
     machines.until_checkpointed(0, &nodes[0]);
-    std::thread::sleep(Duration::from_secs(1)); // Until it makes no more of them.
+    std::thread::sleep(Duration::from_secs(1)); // Wait until the node has stopped taking Raft snapshots.
     nodes[0].delete_topic("orders").expect("deleted");
     nodes.push(machines.open(1));
     until_spread(&nodes);
-    nodes[1].topic("orders").open().expect_err("it is gone");
+    nodes[1].topic("orders").open().expect_err("the topic was deleted");
 }
 
-/// It founded a second cluster, and acked records that nobody else had.
+/// The node must not bootstrap a second cluster, in which it would acknowledge records that no other node has.
 #[test]
-fn the_only_founder_joins_after_it_has_lost_its_disk() {
+fn bootstrap_node_rejoins_after_losing_its_disk() {
     let mut machines = Machines::new();
     let mut nodes = machines.open_all(3);
     send(&orders(&nodes[1]), 0..3);
     nodes.remove(0).close(PATIENCE).expect("closed");
     machines.disks[0] = Simulated::memory();
     nodes.push(machines.open(0));
-    until("it to have a place", || status(&nodes[2]).cluster.is_some());
+    until("the node to join a cluster", || status(&nodes[2]).cluster.is_some());
     assert_eq!(status(&nodes[2]).cluster, status(&nodes[0]).cluster);
     until_spread(&nodes);
     Reader::new(&nodes[2]).read_to(3);
 }
 
-/// The engine kept all of it in memory.
+/// openraft keeps unapplied entries in memory, so a stalled replica must stop accepting them.
 #[test]
-fn a_replica_that_cannot_apply_takes_only_so_much_and_is_not_in_sync() {
+fn stalled_replica_bounds_its_backlog_and_leaves_isr() {
     const MIB_SENT: u64 = 40;
     let machines = Machines::new();
     let open = |at| machines.open_as(at, machines.cluster(at).shards(1).log_segment_bytes(16 << 20));
     let nodes: Vec<_> = (0..3).map(open).collect();
     until_spread(&nodes);
-    let topic = nodes[0].topic("orders").create().expect("made");
+    let topic = nodes[0].topic("orders").create().expect("created");
     let is_stuck = Arc::new(AtomicBool::new(true));
     let theirs = Arc::clone(&is_stuck);
     machines.disks[2].on_operation(move |_, operation| {
@@ -396,7 +397,7 @@ fn a_replica_that_cannot_apply_takes_only_so_much_and_is_not_in_sync() {
     });
     let mut producer = topic.producer().expect("a producer");
     (0..MIB_SENT).for_each(|_| _ = producer.send(Record::new(&vec![7; 1000 << 10])).expect("sent"));
-    until("it to be missed", || status(&nodes[0]).shards[0].in_sync.len() == 2);
+    until("the node to leave the ISR", || status(&nodes[0]).shards[0].in_sync.len() == 2);
     let stuck = status(&nodes[2]).shards.remove(0);
     is_stuck.store(false, Ordering::Relaxed);
     assert!(stuck.last - stuck.applied < MIB_SENT / 2, "{stuck:?}");
@@ -404,7 +405,7 @@ fn a_replica_that_cannot_apply_takes_only_so_much_and_is_not_in_sync() {
 }
 
 #[test]
-fn a_node_whose_sync_fails_takes_no_part_until_it_is_opened_again() {
+fn node_with_failed_fsync_stays_out_until_reopened() {
     let mut machines = Machines::new();
     machines.disks[1] = Simulated::new(1);
     let mut nodes = machines.open_all(3);
@@ -412,23 +413,23 @@ fn a_node_whose_sync_fails_takes_no_part_until_it_is_opened_again() {
     send(&topic, 0..1);
     machines.disks[1].fail(Fault::forever(FaultKind::Eio).only(OpKind::SyncData));
     send(&topic, 1..2);
-    until("it to give up", || status(&nodes[1]).failure.is_some());
+    until("the node to report a failure", || status(&nodes[1]).failure.is_some());
     machines.disks[1].heal();
     send(&topic, 2..3);
-    until("it to be missed", || status(&nodes[0]).shards.iter().all(|shard| shard.in_sync.len() == 2));
+    until("the node to leave the ISR", || status(&nodes[0]).shards.iter().all(|shard| shard.in_sync.len() == 2));
     drop(nodes.remove(1));
     Reader::new(&machines.open(1)).read_to(3);
 }
 
 #[test]
-fn a_node_whose_background_fsync_fails_stops_leading_without_a_further_send() {
+fn leader_steps_down_after_background_fsync_failure() {
     let machines = Machines::new();
     let nodes = machines.open_all(3);
-    let topic = nodes[0].topic("orders").flush_interval(Duration::from_millis(300)).create().expect("made");
+    let topic = nodes[0].topic("orders").flush_interval(Duration::from_millis(300)).create().expect("created");
     let leader = status(&nodes[0]).leader_of(&topic, 0).expect("a leader");
     let at = nodes.iter().position(|node| status(node).node == Some(leader)).expect("a member");
     topic.producer().expect("a producer").send(Record::new("first")).expect("sent");
-    until("the leader to have it", || nodes[at].topic("orders").open().is_ok_and(|its| its.metrics()[0].log_end == 1));
+    until("the leader to store the record", || nodes[at].topic("orders").open().is_ok_and(|its| its.metrics()[0].log_end == 1));
     machines.disks[at].on_operation(|disk, operation| {
         if operation.kind == OpKind::SyncData
             && operation.path.extension() == Some("log".as_ref())
@@ -440,6 +441,6 @@ fn a_node_whose_background_fsync_fails_stops_leading_without_a_further_send() {
     topic.producer().expect("a producer").send(Record::new("second")).expect("sent");
     let other = &nodes[(at + 1) % 3];
     until("another leader", || status(other).leader_of(&topic, 0).is_some_and(|now| now != leader));
-    until("it to be out of sync", || status(other).shards.iter().all(|shard| !shard.in_sync.contains(&leader)));
+    until("the node to leave the ISR", || status(other).shards.iter().all(|shard| !shard.in_sync.contains(&leader)));
     assert!(status(&nodes[at]).failure.is_some_and(|failure| failure.contains("orders")));
 }

@@ -1,5 +1,7 @@
-//! Damage on a running node is repaired from the others (P11). What fails here in the field: a consumer that ends at a bad
-//! sector though two more copies are there, a gap that is handed on to new nodes, and copies that rot unread one by one.
+//! A running node repairs corrupt segments from the other replicas (P11).
+//!
+//! These tests guard against three failures: a consumer stops at a bad sector although two good copies exist, a gap is
+//! replicated to new nodes, and unread copies become corrupt one after another.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -19,10 +21,10 @@ use crate::placement::status;
 use crate::{addresses, until};
 
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Fifteen fill a segment.
+/// Number of records in the topic. Fifteen records fill a segment.
 const RECORDS: u64 = 70;
 
-/// What happens to a file, at a position.
+/// A function that corrupts a file at a byte position.
 type Harm = fn(&Simulated, &Path, usize) -> std::io::Result<()>;
 
 /// Three nodes with the topic `orders`.
@@ -45,7 +47,7 @@ impl Three {
         let mut config = TopicConfig::default();
         (config.segment_bytes, config.max_message_bytes) = (64 << 10, 16_000);
         (config.cleanup_policy, config.min_dirty_percent) = (policy, 0);
-        three.node(0).topic("orders").config(config).create().expect("made");
+        three.node(0).topic("orders").config(config).create().expect("created");
         three.send(0..RECORDS);
         three
     }
@@ -53,10 +55,10 @@ impl Three {
     fn open(&mut self, at: usize, with: impl FnOnce(Cluster) -> Cluster) {
         self.close(at);
         let cluster = Cluster::new(["a", "b", "c"][at], &self.seeds[at]).seeds(&self.seeds).bootstrap_expect(3);
-        // A simulated disk pays for each byte of a file.
+        // Use small files, because the cost of a simulated disk grows with file size.
         let cluster = cluster.shards(2).log_segment_bytes(256 << 10).insecure();
         let broker = Broker::builder().fs(self.disks[at].clone()).data_dir("/data").clock(self.clock.clone());
-        // Which a node is not to heed.
+        // A cluster node must ignore this `Skip` policy.
         let broker = broker.min_free_bytes(0).on_damage(OnDamage::Skip);
         self.nodes[at] = Some(broker.cluster(with(cluster)).open().expect("a node"));
     }
@@ -66,29 +68,29 @@ impl Three {
     }
 
     fn node(&self, at: usize) -> &Broker {
-        self.nodes[at].as_ref().expect("it runs")
+        self.nodes[at].as_ref().expect("running")
     }
 
     fn orders(&self, at: usize) -> Topic {
         until("the topic", || self.node(at).topic("orders").open().is_ok());
-        self.node(at).topic("orders").open().expect("there")
+        self.node(at).topic("orders").open().expect("exists")
     }
 
     fn reader(&self, at: usize) -> Consumer {
         self.orders(at).consumer(Start::Earliest).build().expect("a reader")
     }
 
-    /// Sends records, each with a key of its own, and waits until all that run have them.
+    /// Sends one record per offset, each with a unique key, and waits until all running nodes have them.
     fn send(&self, offsets: std::ops::Range<u64>) {
         let mut producer = self.orders(0).producer().expect("a producer");
         for offset in offsets.clone() {
             producer.send(Record::new(&value(offset)).key(&offset.to_be_bytes())).expect("sent");
         }
-        let has = |at: usize| self.nodes[at].is_none() || self.orders(at).offsets(0).expect("there").end == offsets.end;
-        until("all to have them", || (0..3).all(has));
+        let has = |at: usize| self.nodes[at].is_none() || self.orders(at).offsets(0).expect("exists").end == offsets.end;
+        until("all nodes to have the records", || (0..3).all(has));
     }
 
-    /// Has some nodes compact, a day later. Whether one of them keeps a tombstone.
+    /// Advances the clock by 25 hours and compacts on `nodes`. Returns whether any of them still has a tombstone.
     fn has_tombstone_after_compaction(&self, nodes: &[usize]) -> bool {
         self.clock.advance(Duration::from_secs(25 * 3600));
         let keeps = |at: &&usize| {
@@ -100,7 +102,7 @@ impl Three {
         nodes.iter().filter(keeps).count() > 0
     }
 
-    /// The segment of a node that has these bytes, and where.
+    /// Returns the segment file of node `at` that contains `wanted`, and the position of those bytes.
     fn find(&self, at: usize, wanted: &[u8]) -> (PathBuf, usize) {
         let disk = &self.disks[at];
         let is_segment = |path: &PathBuf| path.starts_with("/data/topics") && path.extension() == Some("log".as_ref());
@@ -108,22 +110,22 @@ impl Three {
             let position = disk.read_file(&path).ok()?.windows(wanted.len()).position(|bytes| bytes == wanted)?;
             Some((path, position))
         });
-        found.expect("it was written")
+        found.expect("a segment contains the bytes")
     }
 
     fn flip(&self, at: usize, wanted: &[u8]) {
         let (path, position) = self.find(at, wanted);
-        self.disks[at].corrupt(path, |bytes| bytes[position] ^= 1).expect("there");
+        self.disks[at].corrupt(path, |bytes| bytes[position] ^= 1).expect("exists");
     }
 }
 
-/// Reads on up to an offset; the offsets of the values that came.
+/// Reads up to offset `end` and checks each value. Returns the offsets read, without those of tombstones.
 fn read(reader: &mut Consumer, end: u64) -> Vec<u64> {
     let mut offsets = Vec::new();
     while offsets.last() != Some(&(end - 1)) {
-        let batch = reader.poll(PATIENCE).expect("polled").expect("there is more");
+        let batch = reader.poll(PATIENCE).expect("polled").expect("more records");
         for record in batch.iter().filter(|record| !record.value().is_empty()) {
-            assert!(record.value() == value(record.offset()), "offset {} has other bytes", record.offset());
+            assert!(record.value() == value(record.offset()), "wrong value at offset {}", record.offset());
             offsets.push(record.offset());
         }
     }
@@ -139,11 +141,11 @@ fn impatient(cluster: Cluster) -> Cluster {
 }
 
 #[test]
-fn a_consumer_notices_nothing_whatever_has_happened_to_a_segment() {
+fn segment_corruption_is_repaired_transparently_for_consumers() {
     let mut three = Three::new(CleanupPolicy::Delete);
-    // No sealed segment is mapped any more.
+    // Restart the node, so that no sealed segment is still mapped.
     three.open(2, |cluster| cluster);
-    let (disk, mut alerts) = (three.disks[2].clone(), three.node(2).alerts().expect("ours"));
+    let (disk, mut alerts) = (three.disks[2].clone(), three.node(2).alerts().expect("an alert receiver"));
     let harms: [(u64, Harm); 6] = [
         (20, |disk, path, at| disk.corrupt(path, |bytes| bytes[at] ^= 1)),
         (20, |disk, path, at| disk.corrupt(path, |bytes| bytes[at..at + 4096].fill(0))),
@@ -154,7 +156,7 @@ fn a_consumer_notices_nothing_whatever_has_happened_to_a_segment() {
     ];
     for (offset, harm) in harms {
         let (mut reader, (path, position)) = (three.reader(2), three.find(2, &value(offset)));
-        harm(&disk, &path, position).expect("there");
+        harm(&disk, &path, position).expect("exists");
         assert_eq!(read(&mut reader, RECORDS), Vec::from_iter(0..RECORDS));
         until_repaired(&mut alerts);
     }
@@ -166,36 +168,36 @@ fn a_consumer_notices_nothing_whatever_has_happened_to_a_segment() {
 }
 
 #[test]
-fn files_that_went_missing_while_the_node_was_closed_come_back() {
+fn segments_deleted_while_node_is_down_are_restored() {
     let mut three = Three::new(CleanupPolicy::Delete);
-    three.orders(2).delete_records_before(0, 3).expect("decided");
+    three.orders(2).delete_records_before(0, 3).expect("committed");
     three.close(2);
     for offset in [5, 35] {
-        three.disks[2].remove(&three.find(2, &value(offset)).0).expect("there");
+        three.disks[2].remove(&three.find(2, &value(offset)).0).expect("exists");
     }
     three.open(2, |cluster| cluster);
     assert_eq!(read(&mut three.reader(2), RECORDS), Vec::from_iter(3..RECORDS));
 }
 
 #[test]
-fn a_missing_first_file_comes_back_though_the_log_has_come_to_begin_within_it() {
+fn missing_first_segment_is_restored_after_log_start_advances() {
     let mut three = Three::new(CleanupPolicy::Delete);
     three.close(2);
-    three.disks[2].remove(&three.find(2, &value(5)).0).expect("there");
+    three.disks[2].remove(&three.find(2, &value(5)).0).expect("exists");
     three.open(2, |cluster| cluster);
-    assert_eq!(three.orders(2).delete_records_before(0, 3).expect("decided"), 3);
+    assert_eq!(three.orders(2).delete_records_before(0, 3).expect("committed"), 3);
     let by_time = three.orders(2).consumer(Start::Timestamp(Timestamp(0))).build().map(drop);
     assert!(matches!(by_time, Err(Error::Damaged(_))), "{by_time:?}");
     assert_eq!(read(&mut three.reader(2), RECORDS), Vec::from_iter(3..RECORDS));
 }
 
 #[test]
-fn a_log_that_cannot_be_opened_keeps_its_good_segments() {
+fn log_with_corrupt_last_segment_keeps_earlier_segments() {
     let mut three = Three::new(CleanupPolicy::Delete);
     (0..3).for_each(|at| three.close(at));
-    three.disks[2].corrupt(three.find(2, &value(RECORDS - 1)).0, |bytes| bytes[20] ^= 1).expect("there");
+    three.disks[2].corrupt(three.find(2, &value(RECORDS - 1)).0, |bytes| bytes[20] ^= 1).expect("exists");
     three.open(2, |cluster| cluster);
-    assert_eq!(three.orders(2).offsets(0).expect("there"), 0..60);
+    assert_eq!(three.orders(2).offsets(0).expect("exists"), 0..60);
     three.open(1, |cluster| cluster);
     assert_eq!(read(&mut three.reader(2), RECORDS), Vec::from_iter(0..RECORDS));
 }
@@ -212,14 +214,14 @@ fn one_good_copy_of_each_batch_is_enough() {
 }
 
 #[test]
-fn while_nobody_can_help_readers_are_told_and_then_they_go_on() {
+fn read_fails_without_replicas_and_resumes_after_repair() {
     let mut three = Three::new(CleanupPolicy::Delete);
     (0..2).for_each(|at| three.close(at));
     three.open(2, impatient);
     three.flip(2, &value(20));
-    let (mut reader, mut alerts) = (three.reader(2), three.node(2).alerts().expect("ours"));
+    let (mut reader, mut alerts) = (three.reader(2), three.node(2).alerts().expect("an alert receiver"));
     assert_eq!(read(&mut reader, 20), Vec::from_iter(0..20));
-    let told = reader.poll(PATIENCE).map(drop).expect_err("nobody has it");
+    let told = reader.poll(PATIENCE).map(drop).expect_err("no other replica is running");
     assert!(matches!(&told, Error::Damaged(damage) if (damage.from, damage.to) == (20, 21)), "{told}");
     assert!(matches!(alerts.try_recv(), Ok(Some(Alert::RepairOverdue { .. }))));
     three.open(1, |cluster| cluster);
@@ -228,7 +230,7 @@ fn while_nobody_can_help_readers_are_told_and_then_they_go_on() {
 }
 
 #[test]
-fn a_leader_that_cannot_repair_a_segment_is_out_of_sync_and_hands_over() {
+fn leader_that_cannot_repair_leaves_isr_and_transfers_leadership() {
     let mut three = Three::new(CleanupPolicy::Delete);
     let preferred = |three: &Three| {
         let status = status(three.node(0));
@@ -243,7 +245,7 @@ fn a_leader_that_cannot_repair_a_segment_is_out_of_sync_and_hands_over() {
     let at = (0..3).find(|at| status(three.node(*at)).node == leader).expect("a member");
     three.open(at, impatient);
     let (other, orders) = (three.node((at + 1) % 3), three.orders((at + 1) % 3));
-    until("it to lead again", || status(other).leader_of(&orders, 0) == leader);
+    until("the node to lead again", || status(other).leader_of(&orders, 0) == leader);
     // A repair has to create a file.
     three.disks[at].fail(Fault::forever(FaultKind::Eio).only(OpKind::Create));
     three.flip(at, &value(20));
@@ -252,66 +254,67 @@ fn a_leader_that_cannot_repair_a_segment_is_out_of_sync_and_hands_over() {
     assert!(matches!(reader.poll(PATIENCE).map(drop), Err(Error::Damaged(_))));
     let in_sync = || status(other).shards.iter().filter(|shard| shard.in_sync.len() == 3).count();
     until("another leader", || status(other).leader_of(&orders, 0).is_some_and(|now| Some(now) != leader));
-    until("it to be out of sync in that shard alone", || in_sync() == 1);
+    until("the node to be out of sync in that shard only", || in_sync() == 1);
     three.disks[at].heal();
-    until("it to be back", || in_sync() == 2 && status(other).leader_of(&orders, 0) == leader);
+    until("the node to be in sync and leading again", || in_sync() == 2 && status(other).leader_of(&orders, 0) == leader);
 }
 
 #[test]
-fn damage_that_nobody_reads_is_found() {
+fn scrub_finds_corruption_in_unread_segments() {
     let mut three = Three::new(CleanupPolicy::Delete);
     three.open(2, |cluster| cluster.scrub_interval(Duration::ZERO));
-    let mut alerts = three.node(2).alerts().expect("ours");
+    let mut alerts = three.node(2).alerts().expect("an alert receiver");
     three.flip(2, &value(20));
     until_repaired(&mut alerts);
     three.find(2, &value(20));
 }
 
 #[test]
-fn a_deleted_key_does_not_come_back_where_replicas_have_compacted_differently() {
+fn repair_between_differently_compacted_replicas_keeps_key_deleted() {
     let mut three = Three::new(CleanupPolicy::Compact);
     three.orders(0).producer().expect("a producer").send(Record::tombstone(&5_u64.to_be_bytes())).expect("sent");
     three.send(RECORDS + 1..100);
     (0..3).for_each(|at| three.open(at, |cluster| cluster));
-    // Two let go of the value, and then of its tombstone. The third has the value, and loses the tombstone.
-    until("the tombstone to go", || !three.has_tombstone_after_compaction(&[0, 1]));
-    let (_open, mut alerts) = (three.orders(2), three.node(2).alerts().expect("ours"));
+    // Two nodes compact away the value and then its tombstone. The third still has the value, and loses the tombstone
+    // to corruption.
+    until("the tombstone to be removed", || !three.has_tombstone_after_compaction(&[0, 1]));
+    let (_open, mut alerts) = (three.orders(2), three.node(2).alerts().expect("an alert receiver"));
     let (path, position) = three.find(2, &value(RECORDS - 1));
-    three.disks[2].corrupt(path, |bytes| bytes[position..position + 4096].fill(0)).expect("there");
-    // Compaction is the only one who reads.
+    three.disks[2].corrupt(path, |bytes| bytes[position..position + 4096].fill(0)).expect("exists");
+    // Compaction is the only reader here, so it must trigger the repair.
     three.node(2).housekeep().expect("compacted");
     until_repaired(&mut alerts);
     let kept = (0..100).filter(|offset| ![5, RECORDS].contains(offset));
     assert_eq!(read(&mut three.reader(2), 100), Vec::from_iter(kept));
 }
 
-/// It would go on from its end, never hear of the deletion, and keep the value for ever.
+/// Otherwise the replica would resume from its log end, miss the deletion and keep the value forever.
 #[test]
-fn a_tombstone_stays_while_a_replica_is_away() {
+fn tombstone_is_kept_while_a_replica_is_down() {
     let mut three = Three::new(CleanupPolicy::Compact);
     three.close(2);
     three.orders(0).producer().expect("a producer").send(Record::tombstone(&5_u64.to_be_bytes())).expect("sent");
     three.send(RECORDS + 1..100);
     three.open(0, |cluster| cluster);
-    until("a census", || status(three.node(0)).shards.iter().filter(|shard| shard.in_sync == [1, 2]).count() == 2);
+    until("the ISR to shrink", || status(three.node(0)).shards.iter().filter(|shard| shard.in_sync == [1, 2]).count() == 2);
     (0..3).for_each(|_| assert!(three.has_tombstone_after_compaction(&[0])));
     three.open(2, |cluster| cluster);
-    until("the tombstone to go", || !three.has_tombstone_after_compaction(&[0]));
+    until("the tombstone to be removed", || !three.has_tombstone_after_compaction(&[0]));
 }
 
 #[test]
-fn a_group_and_a_queue_go_on_where_they_were() {
+fn groups_and_queues_resume_after_corruption() {
     let mut three = Three::new(CleanupPolicy::Delete);
     let join = |node: &Broker, group| node.consumer(group, Start::Earliest).topics(["orders"]).max_poll_records(10);
     let groups = ["billing", "shipping", "mailing"];
     for group in groups {
         let mut member = join(three.node(0), group).build().expect("a member");
-        member.poll(PATIENCE).expect("polled").expect("there are some").commit().expect("committed");
+        member.poll(PATIENCE).expect("polled").expect("records").commit().expect("committed");
     }
-    three.node(0).topic("later").create().expect("made");
-    until("all to have heard of it", || (0..3).all(|at| three.node(at).topic("later").open().is_ok()));
+    three.node(0).topic("later").create().expect("created");
+    until("all nodes to know the topic", || (0..3).all(|at| three.node(at).topic("later").open().is_ok()));
     (0..3).for_each(|at| three.close(at));
-    // Whoever comes to coordinate.
+    // Corrupt a commit on every node, because any of them may become the coordinator.
     (0..3).for_each(|at| three.flip(at, groups[at].as_bytes()));
     (0..3).for_each(|at| three.open(at, |cluster| cluster));
     for group in groups {
@@ -320,14 +323,14 @@ fn a_group_and_a_queue_go_on_where_they_were() {
     }
     three.flip(0, &value(0));
     let queue = three.node(0).queue("packers").topic("orders").build().expect("a queue");
-    assert_eq!(queue.take(PATIENCE).expect("taken").expect("there is one").offset(), 0);
+    assert_eq!(queue.take(PATIENCE).expect("taken").expect("at least one").offset(), 0);
 }
 
 #[test]
-fn a_kafka_client_is_told_to_ask_again() {
+fn kafka_fetch_gets_storage_error_until_repair() {
     const KAFKA_STORAGE_ERROR: i16 = 56;
     let three = Three::new(CleanupPolicy::Delete);
-    // Whoever leads.
+    // Corrupt a record on every node, because any of them may be the leader.
     (0..3).for_each(|at| three.flip(at, &value(20 + at as u64)));
     let ports: Vec<_> = (0..3).map(|at| three.node(at).listen("127.0.0.1:0").expect("a port")).collect();
     let fetch = |at: usize| {
@@ -336,11 +339,12 @@ fn a_kafka_client_is_told_to_ask_again() {
         let head = [&[0, 1, 0, 6][..], &int(1), &[0, 0], &int(-1), &int(0), &int(0), &int(1 << 20), &[0]].concat();
         let (topic, offset) = ([&int(1)[..], b"\0\x06orders", &int(1), &int(0)].concat(), 20 + at as u64);
         let request = [&head[..], &topic, &offset.to_be_bytes(), &[0; 8], &int(1 << 20)].concat();
-        let mut socket = TcpStream::connect(ports[at].addr()).expect("it listens");
-        socket.write_all(&[&int(request.len() as i32)[..], &request].concat()).expect("asked");
-        // Length, correlation id, throttle time, the topic as it was asked for, and its error code.
+        let mut socket = TcpStream::connect(ports[at].addr()).expect("connected");
+        socket.write_all(&[&int(request.len() as i32)[..], &request].concat()).expect("write the request");
+        // The response has the length, the correlation ID, the throttle time, the topic as requested, and the error
+        // code.
         let mut answer = vec![0; 12 + topic.len() + 2];
-        socket.read_exact(&mut answer).expect("answered");
+        socket.read_exact(&mut answer).expect("a response");
         i16::from_be_bytes(*answer.last_chunk().expect("two bytes"))
     };
     until("the error", || (0..3).any(|at| fetch(at) == KAFKA_STORAGE_ERROR));
@@ -348,17 +352,17 @@ fn a_kafka_client_is_told_to_ask_again() {
 }
 
 #[test]
-fn a_power_cut_at_any_moment_of_a_repair_leaves_the_old_segment_or_the_new() {
+fn power_cut_during_repair_leaves_old_or_new_segment() {
     const HIT: u64 = RECORDS - 3;
     let mut three = Three::new(CleanupPolicy::Delete);
     three.open(2, |cluster| cluster);
     three.flip(2, &value(HIT));
     let (mut reader, images) = (three.reader(2), Arc::new(Mutex::new(Vec::new())));
     let theirs = Arc::clone(&images);
-    three.disks[2].on_operation(move |disk, _| theirs.lock().expect("ours").push(disk.crash(disk.operations())));
+    three.disks[2].on_operation(move |disk, _| theirs.lock().expect("the lock is not poisoned").push(disk.crash(disk.operations())));
     read(&mut reader, RECORDS);
     three.disks[2].on_operation(|_, _| ());
-    let mut images = std::mem::take(&mut *images.lock().expect("ours"));
+    let mut images = std::mem::take(&mut *images.lock().expect("the lock is not poisoned"));
     images.push(three.disks[2].crash(0));
     (0..3).for_each(|at| three.close(at));
     let mut are_repaired = Vec::new();
@@ -366,7 +370,7 @@ fn a_power_cut_at_any_moment_of_a_repair_leaves_the_old_segment_or_the_new() {
         three.disks[2] = image;
         three.open(2, impatient);
         let from = |offset| three.orders(2).consumer(Start::Offset(offset)).build().expect("a reader");
-        let before = three.reader(2).poll(PATIENCE).expect("polled").expect("there are some").len() as u64;
+        let before = three.reader(2).poll(PATIENCE).expect("polled").expect("records").len() as u64;
         assert!([HIT, RECORDS].contains(&before), "{before} records are left");
         assert_eq!(read(&mut from(HIT + 1), RECORDS), Vec::from_iter(HIT + 1..RECORDS));
         are_repaired.push(before == RECORDS);

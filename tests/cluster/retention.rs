@@ -9,7 +9,7 @@ use crate::ports::addresses;
 use crate::{numbers, until};
 
 #[test]
-fn after_a_restart_every_replica_deletes_expired_records_although_no_client_opens_the_topic() {
+fn replicas_apply_retention_to_unopened_topics_after_restart() {
     const DAY: Duration = Duration::from_secs(86_400);
     let (seeds, clock) = (addresses(3), Clock::manual(Timestamp(1_700_000_000_000)));
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("a directory")).collect();
@@ -20,7 +20,7 @@ fn after_a_restart_every_replica_deletes_expired_records_although_no_client_open
     };
     let nodes: Vec<_> = (0..3).map(open).collect();
     let topic =
-        nodes[0].topic("t").segment_bytes(100_000).retention(Retention::forever().age(DAY)).create().expect("made");
+        nodes[0].topic("t").segment_bytes(100_000).retention(Retention::forever().age(DAY)).create().expect("created");
     topic
         .producer()
         .expect("a producer")
@@ -28,8 +28,8 @@ fn after_a_restart_every_replica_deletes_expired_records_although_no_client_open
         .expect("sent");
     for node in &nodes {
         assert_eq!(numbers(node, "t", 1), [7]);
-        assert_eq!(node.housekeep().expect("kept").segments_rolled, 0);
-        assert_eq!(node.topic("t").open().expect("there").config(), topic.config());
+        assert_eq!(node.housekeep().expect("housekeeping").segments_rolled, 0);
+        assert_eq!(node.topic("t").open().expect("exists").config(), topic.config());
     }
     let segment = format!("topics/{}-0/{:020}.log", topic.id(), 0);
     let copies = || dirs.iter().filter(|dir| dir.path().join(&segment).exists()).count();
@@ -42,29 +42,29 @@ fn after_a_restart_every_replica_deletes_expired_records_although_no_client_open
 }
 
 #[test]
-fn a_spent_budget_rejects_sends_keeps_unconsumed_records_and_is_freed_by_consuming() {
+fn full_disk_budget_rejects_sends_until_records_are_consumed() {
     let dir = tempfile::tempdir().expect("a directory");
     let builder = Broker::builder().data_dir(dir.path()).min_free_bytes(0).disk_budget(2 << 20);
     let node = builder.cluster(Cluster::new("a", "127.0.0.1:0").shards(1).insecure()).open().expect("a node");
     let topic = node.topic("t").segment_bytes(64 << 10).retention(Retention::forever().until_consumed());
-    let topic = topic.create().expect("made");
+    let topic = topic.create().expect("created");
     let mut producer = topic.producer().expect("a producer");
     let mut send = || producer.send(Record::new(&[0; 60_000])).map(drop).map_err(|refused| refused.error);
     let refused = (0..60).find_map(|_| {
-        node.housekeep().expect("kept");
+        node.housekeep().expect("housekeeping");
         send().err()
     });
     assert!(refused.as_ref().is_some_and(|error| error.is_full()), "{refused:?}");
-    let offsets = topic.offsets(0).expect("there");
+    let offsets = topic.offsets(0).expect("exists");
     assert!(offsets.start == 0 && offsets.end > 10, "{offsets:?}");
 
     let mut consumer = node.consumer("g", Start::Earliest).topics(["t"]).build().expect("a consumer");
     let mut read = 0;
     while read < offsets.end {
-        let batch = consumer.poll(Duration::from_secs(30)).expect("polled").expect("there is more");
+        let batch = consumer.poll(Duration::from_secs(30)).expect("polled").expect("more records");
         read += batch.len() as u64;
         batch.commit().expect("committed");
     }
     until("the deletion", || node.housekeep().is_ok() && topic.offsets(0).is_ok_and(|left| left.start > 10));
-    until("room for a send", || send().is_ok());
+    until("space for a send", || send().is_ok());
 }

@@ -1,5 +1,5 @@
-//! Who may do what, and how much: said to one node, and so on all of them; also to one that was away, and no longer than it
-//! was told where it cannot know.
+//! ACLs, quotas and users in a cluster. A change made on one node applies on all, including a node that was down. A
+//! node without a quorum trusts its cached settings only for `max_auth_staleness`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -25,29 +25,29 @@ fn may_read(who: &Principal) -> Acl {
 }
 
 #[test]
-fn what_one_node_is_told_to_allow_and_to_deny_holds_on_all_also_for_open_handles() {
+fn acl_changes_apply_on_all_nodes_and_open_handles() {
     let seeds = addresses(3);
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("a directory")).collect();
     let mut nodes: Vec<_> = (0..3).map(|at| node(at, &seeds, dirs[at].path())).collect();
-    sent(&nodes[0].topic("orders").create().expect("made"), 0..10);
+    sent(&nodes[0].topic("orders").create().expect("created"), 0..10);
     let shop = Principal::user("shop");
     nodes[0].acls().add([may_read(&shop)]).expect("added");
     let mut readers: Vec<_> = nodes
         .iter()
         .map(|node| {
             until("the topic", || node.topic("orders").open().is_ok());
-            until("the ACL", || node.acls().list().expect("ours").len() == 1);
+            until("the ACL", || node.acls().list().expect("listed").len() == 1);
             let theirs = node.as_principal(shop.clone()).expect("a handle");
-            let orders = theirs.topic("orders").open().expect("it may");
-            assert_eq!(orders.producer().expect_err("it may only read").kind(), "denied");
-            orders.consumer(Start::Earliest).build().expect("it may")
+            let orders = theirs.topic("orders").open().expect("allowed");
+            assert_eq!(orders.producer().expect_err("the principal may only read").kind(), "denied");
+            orders.consumer(Start::Earliest).build().expect("allowed")
         })
         .collect();
     for reader in &mut readers {
-        assert!(reader.poll(Duration::from_secs(30)).expect("it may").is_some());
+        assert!(reader.poll(Duration::from_secs(30)).expect("allowed").is_some());
     }
 
-    // All at once, and each on another node: nobody's change is lost.
+    // Add ACLs concurrently on all nodes. No change may be lost.
     std::thread::scope(|scope| {
         for (at, node) in nodes.iter().enumerate() {
             scope.spawn(move || {
@@ -60,23 +60,23 @@ fn what_one_node_is_told_to_allow_and_to_deny_holds_on_all_also_for_open_handles
     });
     assert_eq!(nodes[1].acls().remove(|acl| acl.principal == shop).expect("removed").len(), 1);
     for (node, reader) in nodes.iter().zip(&mut readers) {
-        until("it to be denied", || reader.poll(Duration::ZERO).is_err_and(|error| error.kind() == "denied"));
-        until("all to have it", || node.acls().list().expect("ours").len() == 30);
+        until("the read to be denied", || reader.poll(Duration::ZERO).is_err_and(|error| error.kind() == "denied"));
+        until("all nodes to have the ACLs", || node.acls().list().expect("listed").len() == 30);
     }
     drop(readers);
 
-    // Who was away hears of it, and all restart with what there was.
-    nodes.pop().expect("there are three").close(Duration::from_secs(30)).expect("closed");
+    // A node that was down learns of the change, and the ACLs survive a restart of all nodes.
+    nodes.pop().expect("a node").close(Duration::from_secs(30)).expect("closed");
     nodes[0].acls().remove(|acl| acl.principal.name().starts_with("clerk-0")).expect("removed");
     nodes.push(node(2, &seeds, dirs[2].path()));
     let clerks = ["clerk-0-1", "clerk-1-1"].map(|name| nodes[2].as_principal(Principal::user(name)).expect("a handle"));
     let may = clerks.map(|clerk| clerk.topic("orders").open().is_ok());
-    assert_eq!(may, [false, true], "from the first moment on");
+    assert_eq!(may, [false, true], "the change applies immediately after the restart");
     drop(nodes);
     let nodes: Vec<_> = (0..3).map(|at| node(at, &seeds, dirs[at].path())).collect();
     let clerk = nodes[1].as_principal(Principal::user("clerk-1-1")).expect("a handle");
-    clerk.topic("orders").open().expect("it may still");
-    assert_eq!(nodes[1].acls().list().expect("ours").len(), 20);
+    clerk.topic("orders").open().expect("still allowed");
+    assert_eq!(nodes[1].acls().list().expect("listed").len(), 20);
 }
 
 #[test]
@@ -90,51 +90,51 @@ fn quotas_and_users_are_the_same_on_all_nodes() {
     nodes[2].users().add("bob", "hunter2").expect("added");
     assert!(nodes[0].users().remove("bob").expect("removed"));
     for node in &nodes {
-        until("the quota", || node.quotas().list().expect("ours") == [(entity.clone(), quota)]);
-        let names = || node.users().list().expect("ours").into_iter().map(|user| user.name).collect::<Vec<_>>();
+        until("the quota", || node.quotas().list().expect("listed") == [(entity.clone(), quota)]);
+        let names = || node.users().list().expect("listed").into_iter().map(|user| user.name).collect::<Vec<_>>();
         until("the user", || names() == ["alice"]);
     }
-    // Each node counts for itself.
-    nodes[0].topic("orders").create().expect("made");
+    // Each node enforces the quota separately.
+    nodes[0].topic("orders").create().expect("created");
     for node in &nodes {
         until("the topic", || node.topic("orders").open().is_ok());
         let theirs = node.as_principal(Principal::user("import")).expect("a handle");
         let mut producer = theirs.topic("orders").open().expect("open").producer().expect("a producer");
-        producer.send(Record::new(&[7; 900])).expect("it has as much here");
+        producer.send(Record::new(&[7; 900])).expect("within this node's quota");
     }
 }
 
 #[test]
-fn where_there_were_never_rules_a_node_serves_its_clients_also_when_it_starts_alone() {
+fn node_without_quorum_allows_access_if_acls_never_existed() {
     let seeds = addresses(3);
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("a directory")).collect();
     let nodes: Vec<_> = (0..3).map(|at| node(at, &seeds, dirs[at].path())).collect();
-    sent(&nodes[0].topic("orders").create().expect("made"), 0..10);
-    until("it to have its place", || dirs[2].path().join("cluster/shard-0").exists());
+    sent(&nodes[0].topic("orders").create().expect("created"), 0..10);
+    until("the node to persist its membership", || dirs[2].path().join("cluster/shard-0").exists());
     until("the topic", || nodes[2].topic("orders").open().is_ok());
     drop(nodes);
 
     let alone = node(2, &seeds, dirs[2].path());
     let theirs = alone.as_principal(Principal::user("shop")).expect("a handle");
-    theirs.topic("orders").open().expect("nobody has ever forbidden anything");
+    theirs.topic("orders").open().expect("no ACL has ever existed");
 }
 
 #[test]
-fn a_node_that_is_cut_off_allows_nothing_once_it_may_be_wrong() {
+fn isolated_node_denies_access_after_max_auth_staleness() {
     let seeds = addresses(3);
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("a directory")).collect();
     let mut nodes: Vec<_> = (0..3).map(|at| node_with(at, &seeds, dirs[at].path(), Duration::from_secs(4))).collect();
-    sent(&nodes[0].topic("orders").create().expect("made"), 0..10);
+    sent(&nodes[0].topic("orders").create().expect("created"), 0..10);
     let shop = Principal::user("shop");
     nodes[0].acls().add([may_read(&shop)]).expect("added");
-    until("the ACL", || nodes[2].acls().list().expect("ours").len() == 1);
+    until("the ACL", || nodes[2].acls().list().expect("listed").len() == 1);
     let theirs = nodes[2].as_principal(shop.clone()).expect("a handle");
-    let mut reader = theirs.topic("orders").open().expect("it may").consumer(Start::Earliest).build().expect("it may");
+    let mut reader = theirs.topic("orders").open().expect("allowed").consumer(Start::Earliest).build().expect("allowed");
 
     drop(nodes.drain(..2));
-    until("it to be in doubt", || reader.poll(Duration::ZERO).is_err_and(|error| error.kind() == "out_of_touch"));
-    nodes[0].topic("orders").open().expect("the program itself may read on");
+    until("the cached ACLs to expire", || reader.poll(Duration::ZERO).is_err_and(|error| error.kind() == "out_of_touch"));
+    nodes[0].topic("orders").open().expect("the application itself is not subject to ACLs");
     let back = node(0, &seeds, dirs[0].path());
-    until("it to be sure again", || reader.poll(Duration::ZERO).is_ok());
+    until("the node to regain its quorum", || reader.poll(Duration::ZERO).is_ok());
     drop(back);
 }

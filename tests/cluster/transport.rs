@@ -1,4 +1,4 @@
-//! What lies between the nodes: links that are thin or cut, and certificates.
+//! The transport between nodes: slow links, cut links and TLS certificates.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use crate::links::{Links, Trouble};
 use crate::placement::{is_placed, status};
 use crate::{addresses, until};
 
-/// Nodes with the ids 1, 2, …, that reach each other through this program. The first leads.
+/// Opens nodes with the IDs 1, 2, … that reach each other through a relay. Node 1 is the leader.
 fn linked(count: usize) -> (Arc<Links>, Vec<Broker>) {
     let (links, own) = (Arc::<Links>::default(), addresses(count));
     let relay = |(id, to): (u64, &String)| {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let address = listener.local_addr().expect("it is bound").to_string();
+        let address = listener.local_addr().expect("a local address").to_string();
         links.relay(listener, id, to.clone());
         address
     };
@@ -30,38 +30,38 @@ fn linked(count: usize) -> (Arc<Links>, Vec<Broker>) {
     (links, nodes)
 }
 
-/// It was sent again from its start with each heartbeat, and nothing behind it was ever decided.
+/// The batch must not be resent from the start at each heartbeat, which would block all later commits.
 #[test]
-fn a_batch_that_is_on_its_way_for_longer_than_an_election_timeout_arrives() {
+fn batch_slower_than_election_timeout_is_replicated() {
     let (links, nodes) = linked(3);
-    let orders = nodes[1].topic("orders").max_message_bytes(5 << 20).create().expect("made");
-    // For each 64 KiB: three seconds in all.
+    let orders = nodes[1].topic("orders").max_message_bytes(5 << 20).create().expect("created");
+    // The delay applies to each 64 KiB, which makes three seconds in total.
     [2, 3].into_iter().for_each(|to| links.trouble(1, to, Trouble::Slow(Duration::from_millis(50))));
     let before = status(&nodes[0]).shards.remove(0);
     orders.producer().expect("a producer").send(Record::new(&vec![7; 4 << 20])).expect("sent");
     let after = status(&nodes[0]).shards.remove(0);
-    assert_eq!((after.term, after.last), (before.term, before.last + 1), "nobody stood for election, or asked again");
+    assert_eq!((after.term, after.last), (before.term, before.last + 1), "there was an election, or the batch was proposed again");
 }
 
-/// Its heartbeats passed for a majority.
+/// Heartbeats from a leader without a quorum must not count as contact with a quorum.
 #[test]
-fn who_is_cut_off_together_with_the_leader_is_not_ready() {
+fn follower_isolated_with_leader_is_not_ready() {
     let (links, nodes) = linked(5);
-    until("it to be ready", || nodes[1].unready().expect("told").is_empty());
+    until("the node to be ready", || nodes[1].unready().expect("queried").is_empty());
     for (few, most) in [1, 2].into_iter().flat_map(|few| [(few, 3), (few, 4), (few, 5)]) {
         links.trouble(few, most, Trouble::Cut);
         links.trouble(most, few, Trouble::Cut);
     }
-    until("it to say so", || nodes[1].unready().expect("told") == [Unready::NoMajority]);
+    until("the node to report the lost quorum", || nodes[1].unready().expect("queried") == [Unready::NoMajority]);
     links.mend();
-    until("it to be ready again", || nodes[1].unready().expect("told").is_empty());
+    until("the node to be ready again", || nodes[1].unready().expect("queried").is_empty());
 }
 
 #[test]
 #[cfg(feature = "tls")]
-fn nodes_with_certificates_let_in_nobody_without_one_of_theirs() {
-    let [ours, theirs] = [(); 2].map(|()| rcgen::generate_simple_self_signed(["127.0.0.1".into()]).expect("made"));
-    // Both trust ours: it is the nodes that have to refuse.
+fn tls_cluster_rejects_clients_without_trusted_certificate() {
+    let [ours, theirs] = [(); 2].map(|()| rcgen::generate_simple_self_signed(["127.0.0.1".into()]).expect("created"));
+    // Both clients trust our certificate, so any rejection comes from the nodes.
     let [tls, strange] = [&ours, &theirs].map(|own| {
         headwater::Tls::pem_bytes(own.cert.pem(), own.signing_key.serialize_pem(), ours.cert.pem()).expect("read")
     });
@@ -71,11 +71,11 @@ fn nodes_with_certificates_let_in_nobody_without_one_of_theirs() {
         Broker::builder().in_memory().cluster(cluster).open().expect("a node")
     };
     let nodes: Vec<_> = (0..3).map(open).collect();
-    crate::sent(&nodes[0].topic("orders").create().expect("made"), 0..3);
-    let visitor = Broker::connect(&seeds).tls(tls).open().expect("let in");
+    crate::sent(&nodes[0].topic("orders").create().expect("created"), 0..3);
+    let visitor = Broker::connect(&seeds).tls(tls).open().expect("connected");
     assert_eq!([&nodes[2], &visitor].map(|broker| crate::numbers(broker, "orders", 3)), [[0, 1, 2]; 2]);
 
     let knocking = || Broker::connect(&seeds).request_timeout(Duration::from_secs(2));
-    knocking().tls(strange).open().expect_err("nobody knows its certificate");
-    knocking().insecure().open().expect_err("it has none");
+    knocking().tls(strange).open().expect_err("the certificate is not trusted");
+    knocking().insecure().open().expect_err("the client has no certificate");
 }

@@ -117,7 +117,7 @@ fn recovery_takes_no_space_and_works_on_a_full_disk() {
                 .producer()
                 .expect("a producer")
                 .send(Record::new("send after freeing space"))
-                .expect("there is room again");
+                .expect("space is available again");
             let broker = image::open(&after.crash(0)).expect("a broker");
             assert_eq!(acked(&broker.topic("t").open().expect("the topic")), 3, "{allocation:?} {case}");
         }

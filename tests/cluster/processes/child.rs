@@ -1,5 +1,5 @@
-//! One process of a cluster: this program, run again. It writes until it is told to stop, and says on its output what it
-//! has sent, what was acked, and in the end what there is.
+//! One node of the cluster, run as a child process of this test binary. It produces until the parent sends `stop`. It
+//! prints each send and each acknowledgement to stdout, and on `dump` every record that it stores.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -12,12 +12,12 @@ use headwater::{Broker, Cluster, Record, Start, Topic};
 
 use crate::simulation::history::{Client, Value};
 
-/// Tells the process who it is: `host start name address listen dir seeds`.
+/// Environment variable with the child's identity: `host start name address listen dir seeds`.
 pub(crate) const ROLE: &str = "HEADWATER_CLUSTER_ROLE";
 pub(crate) const PARTITIONS: u32 = 4;
 const WRITERS: u8 = 2;
 
-/// If this is a process of the cluster: lives until its input ends, or somebody kills it.
+/// If this process is a child, runs a node until stdin closes and then exits. Returns immediately in the parent.
 pub(crate) fn live_if_child() {
     let Ok(role) = std::env::var(ROLE) else { return };
     live(&role.split(' ').collect::<Vec<_>>());
@@ -29,7 +29,7 @@ fn say(line: &str) {
 }
 
 fn live(role: &[&str]) {
-    let [host, start, name, address, listen, dir, seeds] = role else { panic!("it is told who it is: {role:?}") };
+    let [host, start, name, address, listen, dir, seeds] = role else { panic!("expected seven fields in the role: {role:?}") };
     let (host, start) = (host.parse().expect("a number"), start.parse().expect("a number"));
     let seeds: Vec<&str> = seeds.split(',').collect();
     let cluster = Cluster::new(*name, *address).listen(*listen).seeds(seeds.clone()).insecure();
@@ -41,8 +41,8 @@ fn live(role: &[&str]) {
     let broker = Broker::builder().fs(disk.clone()).data_dir(dir).min_free_bytes(1).cluster(cluster).open();
     let broker = broker.expect("a node");
     let topic = || broker.topic("check").partitions(PARTITIONS).segment_bytes(64 << 10).open_or_create();
-    // Another may have made it, and this one not have heard of it.
-    let topic = std::iter::repeat_with(topic).find_map(Result::ok).expect("it ends with the process at the latest");
+    // Retry, because another node may have created the topic without this node knowing it yet.
+    let topic = std::iter::repeat_with(topic).find_map(Result::ok).expect("the iterator is infinite");
     say("ready");
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -52,14 +52,15 @@ fn live(role: &[&str]) {
         };
         let mut writers: Vec<_> = (0..WRITERS).map(writer).collect();
         for line in io::stdin().lines() {
-            match &*line.expect("its input is text") {
+            match &*line.expect("stdin is UTF-8") {
                 "leader" => {
                     let leader = broker.cluster().expect("a cluster").status().leader_of(&topic, 0);
                     say(&format!("leader {}", leader.unwrap_or(0)));
                 }
                 "full" => {
                     disk.is_full.store(true, Ordering::Relaxed);
-                    // Segments are made ahead and may last until there is room again. A new topic has none.
+                    // Existing topics have preallocated segments, which may last until space is freed. A new topic
+                    // needs space immediately.
                     let ballast = broker.topic(&format!("ballast-{}", broker.topics().len())).segment_bytes(64 << 10);
                     scope.spawn(|| ballast.open_or_create().ok()?.producer().ok()?.send(Record::new("ballast")).ok());
                 }
@@ -67,12 +68,12 @@ fn live(role: &[&str]) {
                 "empty" => disk.is_full.store(false, Ordering::Relaxed),
                 "stop" => {
                     is_over.store(true, Ordering::Relaxed);
-                    writers.drain(..).for_each(|writer| writer.join().expect("it wrote"));
+                    writers.drain(..).for_each(|writer| writer.join().expect("the writer did not panic"));
                     say("stopped");
                 }
                 "ends" => say(&format!("ends {:?}", ends(&topic))),
                 "dump" => dump(&topic),
-                other => panic!("nobody knows how to {other}"),
+                other => panic!("unknown command {other}"),
             }
         }
         is_over.store(true, Ordering::Relaxed);
@@ -91,7 +92,7 @@ fn write(topic: &Topic, by: Client, is_over: &AtomicBool) {
             .send(Record::new(format!("{host} {start} {number} {count}").as_bytes()).key(&count.to_be_bytes()))
         {
             Ok(at) => say(&format!("acked {number} {count} {} {}", at.partition, at.offset)),
-            // It may be there, or come yet.
+            // The outcome is unknown: the record may be stored, now or later.
             Err(refused) if refused.error.is_retriable() => {}
             Err(refused) => return say(&format!("trouble {refused}")),
         }
@@ -99,7 +100,7 @@ fn write(topic: &Topic, by: Client, is_over: &AtomicBool) {
 }
 
 fn ends(topic: &Topic) -> Vec<u64> {
-    (0..PARTITIONS).map(|partition| topic.offsets(partition).expect("it is there").end).collect()
+    (0..PARTITIONS).map(|partition| topic.offsets(partition).expect("the topic exists").end).collect()
 }
 
 fn dump(topic: &Topic) {
@@ -109,21 +110,21 @@ fn dump(topic: &Topic) {
         let Some(batch) = reader.poll(Duration::from_secs(10)).expect("polled") else { break };
         missing -= batch.len() as u64;
         for record in &batch {
-            let value = std::str::from_utf8(record.value()).expect("it was text");
+            let value = std::str::from_utf8(record.value()).expect("the value is UTF-8");
             say(&format!("polled {} {} {value}", record.partition(), record.offset()));
         }
     }
     say("dumped");
 }
 
-/// What a record says of itself.
+/// Parses the words of a record's value into the identity of the record.
 pub(crate) fn value(words: &[&str]) -> Option<Value> {
     let [host, start, number, count] = words else { return None };
     let by = Client { host: host.parse().ok()?, start: start.parse().ok()?, number: number.parse().ok()? };
     Some(Value { by, count: count.parse().ok()? })
 }
 
-/// The disk, on which there may be no room.
+/// The real file system, with a switch that makes it report no free space.
 #[derive(Clone, Default, Debug)]
 struct Crowded {
     is_full: Arc<AtomicBool>,

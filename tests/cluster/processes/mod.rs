@@ -1,17 +1,19 @@
-//! Real processes, disks and sockets. Whoever leads is killed every five seconds; in between processes stop, links fail in
-//! one direction or both, and a disk is full. All the while everybody writes. In the end each acked record is there once,
-//! and at the same offset on all nodes.
+//! Fault injection with real processes, disks and sockets.
 //!
-//! Two minutes with three processes and two with five, and what it says of them:
+//! The leader is killed every five seconds. In between, a process is paused, its links fail in one or both directions,
+//! or its disk is full. All nodes produce throughout. At the end, every acknowledged record must exist exactly once, at
+//! the same offset on all nodes.
+//!
+//! This command runs two minutes with three processes and two minutes with five, and prints a report:
 //!
 //! ```text
 //! cargo test --release --features network --test cluster leaders_are_killed -- --nocapture
 //! ```
 //!
-//! - `HEADWATER_CLUSTER_SECONDS`: how long the trouble lasts; 120 in release, 12 in debug builds
-//! - `HEADWATER_CLUSTER_NODES`: how many processes there are; 3 and then 5 unless told otherwise
-//! - `HEADWATER_SEED`: what happens to whom
-//! - `HEADWATER_CLUSTER_KILLS`: how many leaders are killed while nothing else happens; 2 unless told otherwise
+//! - `HEADWATER_CLUSTER_SECONDS`: duration of the fault phase (default: 120 in release builds, 12 in debug builds)
+//! - `HEADWATER_CLUSTER_NODES`: number of processes (default: 3, then 5)
+//! - `HEADWATER_SEED`: seed for the choice of faults and nodes
+//! - `HEADWATER_CLUSTER_KILLS`: number of leaders killed in the failover test, which has no other faults (default: 2)
 
 mod child;
 
@@ -31,38 +33,39 @@ use crate::report::setting;
 use crate::simulation::history::{Client, Event, Value, violations};
 use crate::{addresses, until};
 
-const TEST: &str = "processes::leaders_are_killed_and_no_record_is_lost_or_there_twice";
-/// From one killed leader to the next.
+const TEST: &str = "processes::leaders_are_killed_without_loss_or_duplicates";
+/// Interval between two leader kills.
 const ROUND: Duration = Duration::from_secs(5);
-/// How long a process may take to answer.
+/// Maximum time to wait for a child's response.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// The client of a host that reads in the end.
+/// Client number of the reader that dumps a node's records at the end.
 const READER: u8 = 99;
 
-/// What happens to one node, for two seconds.
+/// A fault that affects one node for two seconds.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
-    /// SIGSTOP.
+    /// The process is stopped with SIGSTOP.
     Pause,
     Isolation,
-    /// Nothing reaches it.
+    /// All traffic to the node is held back.
     Deaf,
-    /// Nobody hears it.
+    /// All traffic from the node is held back.
     Mute,
     Slow,
     FullDisk,
 }
 
-/// In their order at first, so that a short run has a disk, a signal and a link; then by chance.
+/// The faults. They are first injected in this order, so that even a short run has a disk fault, a signal and a link
+/// fault. After that they are chosen at random.
 const FAULTS: [Fault; 6] = [Fault::FullDisk, Fault::Pause, Fault::Isolation, Fault::Deaf, Fault::Mute, Fault::Slow];
 
-/// What all processes have said.
+/// The events reported by all child processes.
 #[derive(Default)]
 struct Heard {
     sent: Vec<Event>,
     acked: Vec<Event>,
     polled: Vec<Event>,
-    /// When something was acked in the partition whose leader is killed.
+    /// Times of the acknowledgements in partition 0, whose leader is the one killed.
     pulse: Vec<Instant>,
     troubles: Vec<String>,
 }
@@ -70,7 +73,7 @@ struct Heard {
 struct Node {
     host: u8,
     starts: u16,
-    /// All but the start: as the process is told.
+    /// The fields of `child::ROLE` that follow the host number and the start count.
     role: [String; 5],
     process: Option<Process>,
 }
@@ -83,18 +86,18 @@ struct Process {
 }
 
 fn held(heard: &Mutex<Heard>) -> MutexGuard<'_, Heard> {
-    heard.lock().expect("nobody panics with it")
+    heard.lock().expect("the lock is not poisoned")
 }
 
 #[test]
-fn leaders_are_killed_and_no_record_is_lost_or_there_twice() {
+fn leaders_are_killed_without_loss_or_duplicates() {
     child::live_if_child();
     for count in setting("HEADWATER_CLUSTER_NODES").map_or(vec![3, 5], |count| vec![count as usize]) {
         kill_leaders(count);
     }
 }
 
-#[allow(clippy::print_stdout, reason = "it is the test, and says its seed")]
+#[allow(clippy::print_stdout, reason = "the test prints its seed and its report")]
 fn kill_leaders(count: usize) {
     let usual = if cfg!(debug_assertions) { 12 } else { 120 };
     let lasts = Duration::from_secs(setting("HEADWATER_CLUSTER_SECONDS").unwrap_or(usual));
@@ -115,7 +118,7 @@ fn kill_leaders(count: usize) {
             leader = nodes[asked].leader();
             leader.is_some()
         });
-        let leader = leader.expect("it was waited for");
+        let leader = leader.expect("the wait above found a leader");
         nodes[leader].kill();
         sleep(ROUND / 5);
         nodes[leader].start(&heard);
@@ -123,7 +126,7 @@ fn kill_leaders(count: usize) {
         let (one, fault) = (random.index(count), FAULTS.get(kills).copied().unwrap_or_else(|| random.pick(&FAULTS)));
         kills += 1;
         println!(
-            "{:?}: {} was killed, and {fault:?} for {}",
+            "{:?}: killed {}, then injected {fault:?} on {}",
             since.elapsed(),
             nodes[leader].role[0],
             nodes[one].role[0]
@@ -131,7 +134,7 @@ fn kill_leaders(count: usize) {
         nodes[one].strike(fault, count, &links);
         sleep(2 * ROUND / 5);
         if matches!(fault, Fault::FullDisk) {
-            until("the full disk to be felt", || nodes[one].ask("short") == "short true");
+            until("the node to detect the full disk", || nodes[one].ask("short") == "short true");
         }
         nodes[one].recover();
         links.mend();
@@ -139,7 +142,7 @@ fn kill_leaders(count: usize) {
     }
 
     nodes.iter_mut().for_each(|node| drop(node.ask("stop")));
-    until("all nodes to have the same", || {
+    until("all nodes to have the same end offsets", || {
         let ends: Vec<String> = nodes.iter_mut().map(|node| node.ask("ends")).collect();
         ends.iter().all(|end| *end == ends[0])
     });
@@ -152,7 +155,7 @@ fn kill_leaders(count: usize) {
         [&heard.sent[..], &heard.acked, &heard.polled].concat().into_iter().chain(readers).collect::<Vec<_>>();
     let found = violations(&history);
     println!(
-        "{count} processes for {:?}: {} sent, {} acked, {} on the {count} nodes together; {} leaders killed; {} violations",
+        "{count} processes for {:?}: {} sent, {} acked, {} read from all {count} nodes; {} leaders killed; {} violations",
         since.elapsed(),
         heard.sent.len(),
         heard.acked.len(),
@@ -165,9 +168,9 @@ fn kill_leaders(count: usize) {
     assert!(!heard.acked.is_empty());
 }
 
-/// P12. How long it takes is said and not tested: the machine may have other things to do.
+/// Covers P12. The failover time is printed but not asserted, because the machine may be busy.
 #[test]
-fn while_most_nodes_are_there_they_take_records_whoever_is_killed() {
+fn writes_resume_after_leader_kill_while_quorum_remains() {
     let dir = tempfile::tempdir().expect("a directory");
     let (links, heard) = (Arc::new(Links::default()), Arc::default());
     let mut nodes = found(3, dir.path(), &links);
@@ -177,24 +180,24 @@ fn while_most_nodes_are_there_they_take_records_whoever_is_killed() {
     let mut kills = Vec::new();
     for _ in 0..setting("HEADWATER_CLUSTER_KILLS").unwrap_or(2) {
         sleep(ROUND / 2);
-        let leader = std::iter::repeat_with(|| nodes[0].leader()).find_map(|leader| leader).expect("it asks again");
+        let leader = std::iter::repeat_with(|| nodes[0].leader()).find_map(|leader| leader).expect("the iterator is infinite");
         kills.push(Instant::now());
         nodes[leader].kill();
         let killed = Instant::now();
-        until("the others to go on", || held(&heard).pulse.last().is_some_and(|last| *last > killed + ROUND / 2));
+        until("writes to resume", || held(&heard).pulse.last().is_some_and(|last| *last > killed + ROUND / 2));
         nodes[leader].start(&heard);
         nodes[leader].hear("ready");
     }
     println!(
-        "after a leader was killed, the partition took records again within {:?}",
+        "after a leader was killed, the partition accepted records again within {:?}",
         pauses(&kills, &held(&heard).pulse)
     );
 }
 
-/// Nodes that are to run, each with its way through the links.
+/// Prepares `count` nodes without starting them. Each node is reached through a relay in `links`.
 fn found(count: usize, dir: &std::path::Path, links: &Arc<Links>) -> Vec<Node> {
     let doors: Vec<TcpListener> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").expect("a port")).collect();
-    let seeds: Vec<String> = doors.iter().map(|door| door.local_addr().expect("it is bound").to_string()).collect();
+    let seeds: Vec<String> = doors.iter().map(|door| door.local_addr().expect("a local address").to_string()).collect();
     let behind = addresses(count);
     let node = |(at, door): (usize, TcpListener)| {
         links.relay(door, at as u64 + 1, behind[at].clone());
@@ -206,7 +209,7 @@ fn found(count: usize, dir: &std::path::Path, links: &Arc<Links>) -> Vec<Node> {
     doors.into_iter().enumerate().map(node).collect()
 }
 
-/// For each kill, how long nothing was acked then.
+/// Returns the longest gap between acknowledgements around each kill, in ascending order.
 fn pauses(kills: &[Instant], pulse: &[Instant]) -> Vec<Duration> {
     let pause = |kill: &Instant| {
         let soon = pulse.windows(2).filter(|beat| beat[1] > *kill && beat[0] < *kill + ROUND / 5);
@@ -231,28 +234,28 @@ impl Node {
             .stdout(Stdio::piped())
             .spawn()
             .expect("another process");
-        let stdin = child.stdin.take().expect("it is piped");
-        let lines = BufReader::new(child.stdout.take().expect("it is piped"));
+        let stdin = child.stdin.take().expect("a pipe");
+        let lines = BufReader::new(child.stdout.take().expect("a pipe"));
         let (answer, answers) = channel();
         let (heard, client) = (Arc::clone(heard), self.client(READER));
         let listening = std::thread::spawn(move || listen(lines, client, &heard, &answer));
         self.process = Some(Process { child, stdin, answers, listening });
     }
 
-    /// SIGKILL.
+    /// Kills the process with SIGKILL and waits for the rest of its output.
     fn kill(&mut self) {
         let Some(Process { mut child, listening, .. }) = self.process.take() else { return };
-        child.kill().expect("it runs");
-        child.wait().expect("it ends");
-        listening.join().expect("it listened");
+        child.kill().expect("kill the child");
+        child.wait().expect("wait for the child");
+        listening.join().expect("the output thread did not panic");
     }
 
     fn tell(&mut self, what: &str) {
-        let process = self.process.as_mut().expect("it runs");
-        writeln!(process.stdin, "{what}").expect("it listens");
+        let process = self.process.as_mut().expect("running");
+        writeln!(process.stdin, "{what}").expect("write to the child");
     }
 
-    /// Asks for something; the answer begins with the same word, or is the last of many lines.
+    /// Sends a command to the child and waits for its response. For `dump`, that is the last of many lines.
     fn ask(&mut self, what: &str) -> String {
         self.tell(what);
         self.hear(match what {
@@ -262,19 +265,19 @@ impl Node {
         })
     }
 
-    /// Who leads the first partition, as far as this node knows.
+    /// Returns the index of the node that leads partition 0, in this node's view.
     fn leader(&mut self) -> Option<usize> {
         let leader: usize = self.ask("leader").strip_prefix("leader ")?.parse().ok()?;
         leader.checked_sub(1)
     }
 
     fn hear(&mut self, word: &str) -> String {
-        let process = self.process.as_ref().expect("it runs");
+        let process = self.process.as_ref().expect("running");
         let (since, name) = (Instant::now(), &self.role[0]);
         loop {
             let left = PATIENCE.saturating_sub(since.elapsed());
             let answer = process.answers.recv_timeout(left);
-            let answer = answer.unwrap_or_else(|error| panic!("{name} does not answer with {word:?}: {error}"));
+            let answer = answer.unwrap_or_else(|error| panic!("{name} did not respond with {word:?}: {error}"));
             if answer.starts_with(word) {
                 return answer;
             }
@@ -282,8 +285,8 @@ impl Node {
     }
 
     fn signal(&self, signal: Signal) {
-        let process = self.process.as_ref().expect("it runs");
-        kill_process(Pid::from_child(&process.child), signal).expect("it runs");
+        let process = self.process.as_ref().expect("running");
+        kill_process(Pid::from_child(&process.child), signal).expect("signal the child");
     }
 
     fn strike(&mut self, fault: Fault, count: usize, links: &Links) {
@@ -312,7 +315,7 @@ impl Node {
 }
 
 impl Drop for Node {
-    /// A process that was stopped would outlive this one.
+    /// Kills the child, which would otherwise outlive the test if it is paused.
     fn drop(&mut self) {
         if let Some(process) = &mut self.process {
             let _ = process.child.kill();
@@ -321,7 +324,7 @@ impl Drop for Node {
     }
 }
 
-/// Notes what a process says. Its last line may be cut off: then nobody has heard it.
+/// Records a child's output. A last line without a newline was cut short by a kill, and is ignored.
 fn listen(mut lines: impl BufRead, reader: Client, heard: &Mutex<Heard>, answer: &Sender<String>) {
     let mut line = String::new();
     while lines.read_line(&mut line).is_ok_and(|len| len > 0) && line.ends_with('\n') {
@@ -346,7 +349,7 @@ fn listen(mut lines: impl BufRead, reader: Client, heard: &Mutex<Heard>, answer:
                 held(heard).polled.extend(event.map(|(place, value)| Event::Polled(reader, place, value)));
             }
             ["trouble", ..] => held(heard).troubles.push(line.trim_end().into()),
-            // Somebody waits for it, or it is the test harness's.
+            // Any other line is a response to a command, or output of the test harness.
             _ => drop(answer.send(line.trim_end().into())),
         }
         line.clear();

@@ -1,60 +1,60 @@
-//! What clients did and saw, in the order of time, and what must hold of it whatever happened to the hosts.
+//! The history of client events in time order, and a checker for the guarantees that must hold under any fault.
 //!
-//! Each value is sent once, so that whatever is seen says where it comes from. Offsets have no gaps. So every promise is
-//! a question to a line: which value is at which offset.
+//! Each value is sent only once, so a value identifies its send. Offsets have no gaps. Every guarantee can therefore be
+//! checked by asking which value is at which offset.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// A writer or a reader, between a start of its host and the end of it.
+/// A writer or a reader, for the time between one start of its host and the next stop.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct Client {
     pub(crate) host: u8,
-    /// How often the host had started.
+    /// Number of times that the host had been started.
     pub(crate) start: u16,
     pub(crate) number: u8,
 }
 
-/// Who sent it, and for the how manieth time.
+/// A unique record value: the sending client and that client's send count.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct Value {
     pub(crate) by: Client,
     pub(crate) count: u32,
 }
 
-/// A partition, and an offset in it.
+/// A partition and an offset in it.
 pub(crate) type Place = (u32, u64);
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Event {
-    /// It may be anywhere from now on, once, or nowhere.
+    /// The value was sent. From now on it may appear at most once, at any offset.
     Sent(Value),
-    /// Its sender was told that it is there, and safe.
+    /// The send was acknowledged as durable at this position.
     Acked(Value, Place),
-    /// A reader that began with the first offset was given it.
+    /// A reader that started from the first offset received the value at this position.
     Polled(Client, Place, Value),
-    /// Nobody has sent for long, and all hosts are well: this reader was given what there is.
+    /// The reader has finished, after writes stopped and all hosts recovered. It must have seen every record.
     Ended(Client),
 }
 
-/// What was promised and is not so.
+/// A violated guarantee.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Violation {
-    /// It was acked, and is nowhere.
+    /// The value was acknowledged, but no reader received it.
     Lost(Value, Place),
-    /// It was sent once, and is there twice.
+    /// The value was sent once, but appears at two positions.
     Duplicated(Value, [Place; 2]),
-    /// Two clients saw different things in one place.
+    /// Two different values were seen at the same position.
     Divergent(Place, [Value; 2]),
-    /// Nobody sent it.
+    /// The value was seen, but never sent.
     Invented(Value, Place),
-    /// A reader was not given an offset.
+    /// A reader skipped this offset.
     Skipped(Client, Place),
-    /// A reader was given an offset again.
+    /// A reader received this offset again.
     WentBack(Client, Place),
-    /// What a writer sent later is before what it had sent earlier.
+    /// A writer's later record was stored before an earlier one.
     OutOfOrder(Value, Place),
-    /// A reader did not come to the end.
+    /// A reader stopped at this offset, before the end of the partition.
     Unseen(Client, Place),
 }
 
@@ -64,16 +64,16 @@ impl fmt::Display for Client {
     }
 }
 
-/// All violations of a history.
+/// Returns all violations in a history.
 pub(crate) fn violations(events: &[Event]) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut sent: BTreeSet<Value> = BTreeSet::new();
     let mut acked: BTreeMap<Value, Place> = BTreeMap::new();
-    // What everybody saw together.
+    // The combined observations of all clients.
     let mut at: BTreeMap<Place, Value> = BTreeMap::new();
     let mut places: BTreeMap<Value, Place> = BTreeMap::new();
     let mut polled: BTreeSet<Value> = BTreeSet::new();
-    // The next offset of each reader, and the last of each writer, in each partition.
+    // For each partition: the next offset of each reader, and the last acknowledged offset of each writer.
     let mut next: BTreeMap<(Client, u32), u64> = BTreeMap::new();
     let mut last: BTreeMap<(Client, u32), u64> = BTreeMap::new();
     let mut ended = Vec::new();
@@ -146,7 +146,7 @@ mod tests {
         Value { by: WRITER, count }
     }
 
-    /// Two records that one reader has seen.
+    /// Returns a valid history in which one reader receives two acknowledged records.
     fn good() -> Vec<Event> {
         vec![
             Sent(value(0)),
@@ -165,9 +165,9 @@ mod tests {
     }
 
     #[test]
-    fn what_went_well_has_no_violation() {
+    fn valid_history_has_no_violations() {
         assert_eq!(violations(&good()), []);
-        // An answer that got lost, and a reader that its host's end cut short.
+        // A lost acknowledgement, and a reader that is interrupted when its host stops, are also valid.
         let mut history = good();
         history.remove(3);
         history.insert(4, Polled(OTHER, (0, 0), value(0)));
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acked_record_that_is_nowhere_is_lost() {
+    fn acked_record_never_read_is_reported_as_lost() {
         let mut history = good();
         history.extend([Sent(value(2)), Acked(value(2), (1, 0))]);
         let found = violations(&history);
@@ -183,49 +183,49 @@ mod tests {
     }
 
     #[test]
-    fn a_record_at_two_offsets_is_a_duplicate() {
+    fn record_at_two_offsets_is_reported_as_duplicated() {
         let mut history = good();
         history.insert(6, Polled(READER, (0, 2), value(1)));
         expect(&history, Violation::Duplicated(value(1), [(0, 1), (0, 2)]));
     }
 
     #[test]
-    fn two_records_at_one_offset_are_a_divergence() {
+    fn two_records_at_one_offset_are_reported_as_divergent() {
         let mut history = good();
         history.extend([Sent(value(2)), Polled(OTHER, (0, 0), value(2))]);
         expect(&history, Violation::Divergent((0, 0), [value(0), value(2)]));
     }
 
     #[test]
-    fn a_record_that_nobody_sent_is_invented() {
+    fn unsent_record_is_reported_as_invented() {
         let mut history = good();
         history.insert(6, Polled(READER, (0, 2), value(7)));
         expect(&history, Violation::Invented(value(7), (0, 2)));
     }
 
     #[test]
-    fn a_reader_that_misses_an_offset_has_skipped_it() {
+    fn missed_offset_is_reported_as_skipped() {
         let mut history = good();
         history.push(Polled(OTHER, (0, 1), value(1)));
         expect(&history, Violation::Skipped(OTHER, (0, 0)));
     }
 
     #[test]
-    fn a_reader_that_is_given_an_offset_again_went_back() {
+    fn repeated_offset_is_reported_as_went_back() {
         let mut history = good();
         history.extend([Polled(READER, (0, 0), value(0)), Polled(READER, (0, 1), value(1))]);
         expect(&history, Violation::WentBack(READER, (0, 0)));
     }
 
     #[test]
-    fn a_writers_records_are_in_its_order() {
+    fn reordered_writes_are_reported_as_out_of_order() {
         let mut history = good();
         history.swap(2, 3);
         expect(&history, Violation::OutOfOrder(value(0), (0, 0)));
     }
 
     #[test]
-    fn a_reader_that_does_not_come_to_the_end_has_not_seen_it() {
+    fn reader_stopping_early_is_reported_as_unseen() {
         let mut history = good();
         history.extend([Polled(OTHER, (0, 0), value(0)), Ended(OTHER)]);
         expect(&history, Violation::Unseen(OTHER, (0, 1)));

@@ -1,4 +1,4 @@
-//! One simulated host: its machine, the node that runs there, and that node's clients.
+//! One simulated host: its disk, the node that runs on it, and that node's clients.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -21,31 +21,31 @@ use crate::placement::is_placed;
 use crate::random::Random;
 
 const TOPIC: &str = "orders";
-/// All hosts make it, send to it, change it and delete it, again and again.
+/// A topic that all hosts repeatedly create, send to, alter and delete.
 const SCRATCH: &str = "scratch";
 const PARTITIONS: u32 = 3;
-/// Small, so that logs roll and are let go of all the time.
+/// Segment size. It is small, so that logs are rolled and truncated often.
 const SEGMENT_BYTES: u64 = 64 << 10;
 const VALUE_BYTES_MAX: u64 = 3000;
 const WRITERS: u8 = 2;
 const READER: u8 = 9;
-/// How many found the cluster; the others join.
+/// Number of nodes that bootstrap the cluster. The others join later.
 pub(crate) const FOUNDERS: usize = 3;
 pub(crate) const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
-/// What all hosts of a simulation share.
+/// State shared by all hosts of a simulation.
 pub(crate) struct World {
     pub(crate) seed: u64,
     pub(crate) history: RefCell<Vec<Event>>,
-    /// Behind the last offset that anybody has heard of, in each partition.
+    /// For each partition, the offset after the last one that any client has seen.
     pub(crate) ends: RefCell<BTreeMap<u32, u64>>,
-    /// What went wrong that is no event.
+    /// Failures that are not part of the history, such as errors, panics and hangs.
     pub(crate) troubles: RefCell<Vec<String>>,
     pub(crate) is_writing: Cell<bool>,
 }
 
 impl World {
-    /// Whether there are fewer replicas than hosts, once some have joined.
+    /// Returns whether this run has fewer replicas than hosts once more nodes join, so that shards move.
     pub(crate) fn shards_move(&self) -> bool {
         !self.seed.is_multiple_of(2)
     }
@@ -64,31 +64,32 @@ impl World {
     }
 }
 
-/// A host, on or off.
+/// A simulated host, which may be running or powered off.
 pub(crate) struct Host {
     pub(crate) number: u8,
     pub(crate) name: &'static str,
     pub(crate) world: Rc<World>,
     pub(crate) is_on: Cell<bool>,
-    /// What its disks hold.
+    /// The host's simulated disk.
     pub(crate) machine: RefCell<Simulated>,
     pub(crate) clock: Clock,
     pub(crate) starts: Cell<u16>,
-    /// Since it was started last: its broker, its reader, how far that is, and how many still write.
+    /// The broker of the current start. `reader`, `seen` (the reader's positions) and `writers` (the number of active
+    /// writers) also apply to the current start only.
     pub(crate) broker: RefCell<Option<Broker>>,
     pub(crate) reader: Cell<Option<Client>>,
     pub(crate) seen: RefCell<BTreeMap<u32, u64>>,
     pub(crate) writers: Cell<u8>,
-    /// A member that it is to have removed.
+    /// The name of a member that this host must remove from the cluster.
     pub(crate) dismisses: Cell<Option<&'static str>>,
-    /// One of its files was corrupted at some time.
+    /// True if one of the host's files has ever been corrupted.
     pub(crate) is_corrupted: Cell<bool>,
-    /// Another reader is to begin at the start.
+    /// Set to make the host start a new reader from offset 0.
     pub(crate) rereads: Cell<bool>,
 }
 
 impl Host {
-    /// One that is off.
+    /// Creates a host that is powered off.
     pub(crate) fn new(number: u8, name: &'static str, world: Rc<World>, machine: Simulated, clock: Clock) -> Self {
         Self {
             number,
@@ -108,7 +109,7 @@ impl Host {
         }
     }
 
-    /// What runs on it from a start to its end.
+    /// Runs the host's node and clients, from one start until the host is stopped.
     pub(crate) async fn live(self: Rc<Self>) -> turmoil::Result {
         if !self.is_on.get() {
             return Ok(());
@@ -118,7 +119,7 @@ impl Host {
         self.seen.borrow_mut().clear();
         self.writers.set(0);
         if let Err(error) = Rc::clone(&self).serve().await {
-            self.world.trouble(format!("host {} at its start {}: {error}", self.name, self.starts.get()));
+            self.world.trouble(format!("host {}, start {}: {error}", self.name, self.starts.get()));
         }
         Ok(())
     }
@@ -134,7 +135,7 @@ impl Host {
         spawn_local(async move {
             loop {
                 if let Some(name) = host.dismisses.take() {
-                    // It may be gone already, or most may be away.
+                    // The member may already be removed, or there may be no quorum.
                     let _ = remove(&dismissing, name).await;
                 }
                 sleep(Duration::from_millis(200)).await;
@@ -179,7 +180,8 @@ impl Host {
         Random::new(self.world.seed << 32 ^ u64::from(start) << 16 ^ u64::from(host) << 8 ^ u64::from(number))
     }
 
-    /// Whatever of it is refused: in the end all must agree on which topic there is.
+    /// Creates, alters, truncates, writes to and deletes the scratch topic at random. Errors are ignored: the only
+    /// requirement is that all hosts agree on the topic in the end.
     async fn churn(self: Rc<Self>, broker: Broker) {
         let mut random = self.random(self.client(WRITERS));
         while self.world.is_writing.get() {
@@ -202,7 +204,7 @@ impl Host {
         }
     }
 
-    /// Which of those topics it has, and with how many partitions.
+    /// Returns the ID and the partition count of the scratch topic on this host, if it exists.
     pub(crate) fn scratch(&self) -> Option<(TopicId, u32)> {
         let topic = self.broker.borrow().as_ref()?.topic(SCRATCH).open().ok()?;
         Some((topic.id(), topic.config().partitions))
@@ -231,12 +233,12 @@ impl Host {
             }
             for (value, ticket) in tickets {
                 let partition = ticket.partition();
-                // Without an answer it may be there, or not.
+                // Without an acknowledgement, the record may or may not be stored.
                 if let Ok(offset) = ticket.await {
                     self.world.note(Event::Acked(value, (partition, offset)));
                 }
             }
-            // Some clusters are busy; in others a shard is often idle when something happens.
+            // Vary the load by seed, so that faults hit both busy and idle shards.
             sleep(Duration::from_millis(20 + random.below(300 << (self.world.seed % 3)))).await;
         }
         Ok(())
@@ -244,14 +246,15 @@ impl Host {
 
     async fn read(&self, topic: &Topic, reader: Client) -> headwater::Result<()> {
         self.seen.borrow_mut().clear();
-        // Where a remote partition begins would be asked as a thread does.
+        // Use an explicit offset: looking up the start of a remote partition would block the simulation's thread.
         let mut consumer = topic.consumer(Start::Offset(0)).build()?;
         self.reader.set(Some(reader));
         while !self.rereads.take() {
             let batch = match consumer.poll_async().await {
-                // Nobody who has the partition was reached.
+                // No replica of the partition was reachable.
                 Err(Error::Timeout { .. }) => continue,
-                // The others may be out of reach for long. If it is never repaired, this host hangs.
+                // The other replicas may be unreachable for a long time. If the repair never happens, the host is
+                // reported as hanging.
                 Err(Error::Damaged(_)) if self.is_corrupted.get() => {
                     sleep(Duration::from_millis(200)).await;
                     continue;
@@ -262,7 +265,7 @@ impl Host {
                 let place: Place = (record.partition(), record.offset());
                 match decode(record.value()) {
                     Some(value) => self.world.note(Event::Polled(reader, place, value)),
-                    None => self.world.trouble(format!("{reader} was given bytes at {place:?} that nobody sent")),
+                    None => self.world.trouble(format!("{reader} received bytes at {place:?} that were never sent")),
                 }
                 self.seen.borrow_mut().insert(place.0, place.1 + 1);
             }
@@ -270,7 +273,8 @@ impl Host {
         Ok(())
     }
 
-    /// Whether its reader has seen everything that anybody has heard of, nobody writes here any more, and no shard moves.
+    /// Returns whether the host is off, or has settled: its writers have finished, its reader has seen every known
+    /// record, and no shard is moving.
     pub(crate) fn is_through(&self) -> bool {
         !self.is_on.get()
             || self.writers.get() == 0
@@ -279,31 +283,31 @@ impl Host {
                 && self.cluster().is_some_and(|cluster| is_placed(&cluster.status()))
     }
 
-    /// Has its disk be slow, until it is started again.
+    /// Delays each fsync of the host by `by`, until the host restarts.
     pub(crate) fn delay_syncs(&self, by: Duration) {
         self.cluster().iter().for_each(|cluster| delay_syncs(cluster, by));
     }
 
-    /// Says how far it is, of one that should be further.
+    /// Reports the host as hanging, with its reader's progress and the cluster status.
     pub(crate) fn complain(&self) {
         let (seen, ends) = (self.seen.borrow(), self.world.ends.borrow());
         let status = self.cluster().as_ref().map(ClusterHandle::status);
         let writers = self.writers.get();
         self.world.trouble(format!(
-            "host {} hangs: {writers} writers wait, its reader has seen {seen:?} of {ends:?}; {status:?}",
+            "host {} hangs: {writers} writers are waiting, its reader has seen {seen:?} of {ends:?}; {status:?}",
             self.name
         ));
     }
 }
 
-/// The topic, made by whoever comes first.
+/// Opens the main topic, and creates it if no other host has.
 async fn topic(broker: &Broker) -> headwater::Result<Topic> {
     loop {
         match broker.topic(TOPIC).open() {
             Err(Error::UnknownTopic { .. }) => {}
             opened => return opened,
         }
-        // Somebody else may have made it, or nobody could.
+        // Ignore errors: another host may have created the topic, or there may be no quorum.
         let _ = create_topic(broker, TOPIC, config()).await;
         sleep(Duration::from_millis(100)).await;
     }
@@ -315,7 +319,7 @@ fn config() -> TopicConfig {
     config
 }
 
-/// A value, and bytes that follow from it.
+/// Encodes a value, followed by `fill` bytes that are derived from it.
 fn encode(Value { by: Client { host, start, number }, count }: Value, fill: usize) -> Vec<u8> {
     let mut bytes = vec![host, number];
     bytes.extend(start.to_le_bytes());

@@ -1,4 +1,4 @@
-//! The life of a simulated cluster: what happens to its hosts and links, drawn from a seed, and what must hold at its end.
+//! One run of a simulated cluster: host and link faults chosen from a seed, and the checks at the end.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -17,18 +17,18 @@ use super::history::{Event, violations};
 use super::host::{FOUNDERS, Host, NAMES, World};
 use crate::random::Random;
 
-/// How finely time passes.
+/// The step by which simulated time advances.
 const TICK: Duration = Duration::from_millis(5);
-/// Until then things happen; then the cluster has some time to recover, and the clients to see it.
+/// Duration of the fault phase. After it, the cluster has time to recover and the clients to catch up.
 const TROUBLED: Duration = Duration::from_secs(53);
 const WRITING_ON: Duration = Duration::from_secs(5);
-/// It is still for so long before it counts as the end.
+/// Time for which all hosts must stay settled before the run ends.
 const STILL: Duration = Duration::from_secs(2);
-/// A cluster that is not through by then hangs.
+/// Time after which a cluster that has not recovered is reported as hanging.
 const RECOVERY_MAX: Duration = Duration::from_secs(90);
 const LATENCY_MAX: Duration = Duration::from_millis(20);
 
-/// What can happen.
+/// A fault that the simulation can inject.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Fault {
     PowerCut,
@@ -46,23 +46,24 @@ pub(crate) enum Fault {
     Leave,
     DiskLoss,
     Corruption,
-    /// Each sync of one host takes up to a second.
+    /// Each fsync of one host takes up to a second.
     SlowDisk,
-    /// The disks of all hosts but one stand still, then all lose power, and that one is the last to come back.
+    /// The disks of all hosts but one stall. Then all hosts lose power, and the one with the working disk restarts
+    /// last.
     Brownout,
 }
 
 impl Fault {
     const ALL: [(Self, &str); 17] = [
         (Self::PowerCut, "power cuts"),
-        (Self::PowerCutOfAll, "power cuts of all"),
+        (Self::PowerCutOfAll, "power cuts of all hosts"),
         (Self::Kill, "kills"),
         (Self::Isolation, "isolated hosts"),
         (Self::OneWay, "one-way links"),
         (Self::Bridge, "bridges"),
         (Self::Split, "splits"),
-        (Self::Loss, "times of loss"),
-        (Self::Delay, "times of delay"),
+        (Self::Loss, "periods of packet loss"),
+        (Self::Delay, "periods of delay"),
         (Self::Stall, "stalls"),
         (Self::ClockJump, "clock jumps"),
         (Self::Join, "joins"),
@@ -78,13 +79,13 @@ impl Fault {
     }
 }
 
-/// What a life has come to.
+/// The result of one run.
 #[derive(Debug)]
 pub(crate) struct Report {
     pub(crate) lasted: Duration,
     pub(crate) faults: Vec<(Duration, Fault)>,
     pub(crate) events: Vec<Event>,
-    /// In words.
+    /// Descriptions of the failures found.
     pub(crate) problems: Vec<String>,
 }
 
@@ -94,11 +95,11 @@ impl Report {
     }
 }
 
-/// What is to be done about a fault later.
+/// A scheduled follow-up to a fault.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Start(usize),
-    /// With empty disks.
+    /// Restarts the host with an empty disk.
     Renew(usize),
     CalmLinks,
     CalmDisk(usize),
@@ -110,22 +111,23 @@ struct Life {
     random: Random,
     world: Rc<World>,
     hosts: Vec<Rc<Host>>,
-    /// By time.
+    /// Scheduled steps, keyed by simulated time.
     agenda: BTreeMap<Duration, Vec<Step>>,
     faults: Vec<(Duration, Fault)>,
     are_links_troubled: bool,
-    /// At most once: records are safe while most of their copies are.
+    /// True once a member has been lost. This happens at most once, because records are safe only while a majority of
+    /// their copies survive.
     has_lost_a_member: bool,
-    /// For the same reason, the one host that loses files or has them corrupted.
+    /// The only host whose files may be lost or corrupted, so that a majority of each record's copies survives.
     unlucky: Option<usize>,
 }
 
-/// Runs a cluster for about a minute.
+/// Runs a cluster for about one minute of simulated time.
 pub(crate) fn live(seed: u64) -> Report {
     watch_for_panics();
     load_dice(seed);
     let mut life = Life::new(seed);
-    // Some seeds have only a few kinds of trouble, and more of each.
+    // Enable a random subset of the faults, so that some seeds have few kinds, and more of each.
     let mut some: Vec<Fault> = Fault::ALL.iter().map(|(fault, _)| *fault).filter(|_| life.random.one_in(2)).collect();
     some.extend(life.world.shards_move().then_some(Fault::Join));
     let mut next = Duration::from_secs(if life.random.one_in(4) { 0 } else { 4 });
@@ -157,7 +159,7 @@ impl Life {
             .min_message_latency(Duration::from_millis(1))
             .max_message_latency(LATENCY_MAX)
             .tcp_capacity(1 << 14)
-            // It never gets one back of which a connection was refused.
+            // turmoil never frees the port of a refused connection, so it needs a large range.
             .ephemeral_ports(1024..=65535)
             .enable_random_order();
         let mut sim = builder.build();
@@ -197,7 +199,7 @@ impl Life {
         self.world.troubles.borrow()
     }
 
-    /// Lets some time pass, and does what is due.
+    /// Runs the steps that are due, and advances the simulation by one tick.
     fn pass(&mut self) {
         while let Some(entry) = self.agenda.first_entry()
             && *entry.key() <= self.sim.elapsed()
@@ -205,7 +207,7 @@ impl Life {
             entry.remove().into_iter().for_each(|step| self.take(step));
         }
         if let Err(error) = self.sim.step() {
-            self.world.trouble(format!("a host ended: {error}"));
+            self.world.trouble(format!("a host failed: {error}"));
         }
         self.hosts.iter().for_each(|host| host.clock.advance(TICK));
         PANICS.with_borrow_mut(|panics| panics.drain(..).for_each(|panic| self.world.trouble(panic)));
@@ -231,14 +233,14 @@ impl Life {
         }
     }
 
-    /// Ends whatever runs on a host; `what` says what is left of its disks.
+    /// Stops a host, if it is running. `what` computes the state in which its disk is left.
     fn end<R>(&mut self, at: usize, what: impl FnOnce(&Simulated, u64) -> R) -> Option<R> {
         let host = Rc::clone(&self.hosts[at]);
         if !host.is_on.replace(false) {
             return None;
         }
         let machine = host.machine.borrow().clone();
-        // First, so that what is dropped has no disk to put things in order on.
+        // Cut the power first, so that destructors cannot clean up on the disk.
         machine.cut_power();
         self.sim.crash(host.name);
         host.broker.take();
@@ -260,7 +262,7 @@ impl Life {
         self.agenda.entry(self.sim.elapsed() + time).or_default().push(step);
     }
 
-    /// Has something happen, if it can.
+    /// Injects `fault`, unless the current state of the cluster rules it out.
     fn strike(&mut self, fault: Fault) {
         const SOON: Duration = Duration::from_secs(5);
         let on: Vec<usize> = (0..self.hosts.len()).filter(|at| self.hosts[*at].is_on.get()).collect();
@@ -334,7 +336,7 @@ impl Life {
         self.faults.push((self.sim.elapsed(), fault));
     }
 
-    /// Damages a segment of a partition, if the host has one.
+    /// Corrupts a random segment on host `at`. Returns false if the host has no suitable segment.
     fn corrupt(&mut self, at: usize) -> bool {
         const PAGE: usize = 4096;
         let (host, random) = (&self.hosts[at], &mut self.random);
@@ -353,14 +355,14 @@ impl Life {
             let position = random.index(bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0) + 1);
             match harm {
                 0 | 1 => bytes[position] ^= 1 << random.below(8),
-                2 => bytes.chunks_mut(PAGE).nth(position / PAGE).expect("it is within").fill(0),
+                2 => bytes.chunks_mut(PAGE).nth(position / PAGE).expect("the position is inside the file").fill(0),
                 3 => bytes[random.index(64)] ^= 1,
                 _ => bytes.truncate(position),
             }
         };
-        if harm == 5 { machine.remove(path) } else { machine.corrupt(path, change) }.expect("it was listed");
+        if harm == 5 { machine.remove(path) } else { machine.corrupt(path, change) }.expect("the listed file exists");
         host.is_corrupted.set(true);
-        // Or it is left to the scrub, to a node that joins, or to the next start.
+        // Without a reread, the corruption is found by the scrub, by a joining node, or at the next start.
         host.rereads.set(random.one_in(2));
         true
     }
@@ -379,7 +381,8 @@ impl Life {
                     let latency = Duration::from_millis(50 + self.random.below(800));
                     self.sim.set_link_max_message_latency(one, other, latency);
                 }
-                // Two halves do not see each other; `one` sees both, or is on a side.
+                // Two halves cannot reach each other. `one` reaches both in a bridge, and belongs to one half in a
+                // split.
                 _ => {
                     if fault == Fault::Split && at < half {
                         self.sim.partition(one, other);
@@ -403,7 +406,7 @@ impl Life {
         self.are_links_troubled = false;
     }
 
-    /// Everything is well again: all must come to the same, and soon.
+    /// Clears all faults, waits up to `RECOVERY_MAX` for the hosts to converge, and checks the history.
     fn recover(&mut self) {
         std::mem::take(&mut self.agenda).into_values().flatten().for_each(|step| self.take(step));
         self.calm_links();
@@ -424,7 +427,7 @@ impl Life {
         }
         for host in self.hosts.iter().filter(|host| host.is_on.get()) {
             if let Some(failure) = host.cluster().and_then(|cluster| cluster.status().failure) {
-                self.world.trouble(format!("host {} has given up: {failure}", host.name));
+                self.world.trouble(format!("host {} has failed: {failure}", host.name));
             }
             host.reader.get().into_iter().for_each(|reader| self.world.note(Event::Ended(reader)));
         }
@@ -438,11 +441,11 @@ impl Life {
 }
 
 thread_local! {
-    /// Of tasks, which nobody else would hear of.
+    /// Panic messages from tasks, which would otherwise go unnoticed.
     static PANICS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Has the thread's panics noted, and no more said of them.
+/// Installs a panic hook that records each panic in `PANICS` and then calls the previous hook.
 fn watch_for_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
