@@ -1,4 +1,4 @@
-//! Permissions and quotas over an open connection: both hold from the moment at which they are changed.
+//! ACLs and quotas on an open connection. Changes to both take effect immediately.
 
 use std::time::{Duration, Instant};
 
@@ -6,15 +6,15 @@ use headwater::{Acl, Broker, Operation, Principal, Quota, QuotaEntity, Resource}
 
 use crate::client::{API_VERSIONS, Client, METADATA, metadata_v4};
 
-/// The code of the one topic that was asked for: it stands before the name.
+/// Returns the error code of `topic` in a Metadata response. The code precedes the name.
 fn code_of(answer: &[u8], topic: &str) -> i16 {
     let name = [&(topic.len() as u16).to_be_bytes()[..], topic.as_bytes()].concat();
-    let at = answer.windows(name.len()).position(|window| window == name).expect("the topic is in the answer");
+    let at = answer.windows(name.len()).position(|window| window == name).expect("the topic is in the response");
     i16::from_be_bytes([answer[at - 2], answer[at - 1]])
 }
 
 #[test]
-fn a_client_hears_of_a_topic_for_as_long_as_it_may() {
+fn acl_changes_apply_to_metadata_on_open_connection() {
     let broker = Broker::builder().in_memory().deny_by_default().open().unwrap();
     broker.topic("orders").create().unwrap();
     let port = broker.listen("127.0.0.1:0").unwrap();
@@ -31,7 +31,7 @@ fn a_client_hears_of_a_topic_for_as_long_as_it_may() {
 }
 
 #[test]
-fn who_has_used_up_its_quota_is_told_so_and_not_heard_for_that_long() {
+fn client_over_quota_gets_throttle_time_and_is_delayed() {
     let broker = Broker::in_memory().unwrap();
     let port = broker.listen("127.0.0.1:0").unwrap();
     let quota = Quota { requests: Some(1), ..Quota::default() };
@@ -41,12 +41,12 @@ fn who_has_used_up_its_quota_is_told_so_and_not_heard_for_that_long() {
     (0..3).for_each(|id| client.send(API_VERSIONS, 1, id, &[]));
     let mut throttled_ms = || {
         let (_, answer) = client.receive();
-        let last = answer.last_chunk().expect("it ends with the time to be quiet");
+        let last = answer.last_chunk().expect("the response ends with the throttle time");
         u32::from_be_bytes(*last)
     };
     throttled_ms();
     let told = throttled_ms();
-    assert!((1..=1000).contains(&told), "two requests within a second: {told} ms");
+    assert!((1..=1000).contains(&told), "the throttle time after two requests in one second is {told} ms");
     throttled_ms();
-    assert!(since.elapsed() >= Duration::from_millis(told.into()), "answered after {:?}", since.elapsed());
+    assert!(since.elapsed() >= Duration::from_millis(told.into()), "the next response came after only {:?}", since.elapsed());
 }

@@ -1,8 +1,8 @@
-//! Nodes of a cluster are killed while producers write in transactions: each of these is read as a whole or not at all, by
-//! whoever reads committed records, whenever he does.
+//! Cluster nodes are killed while producers write in transactions. A `read_committed` consumer must see each
+//! transaction completely or not at all, no matter when it reads.
 //!
-//! - `HEADWATER_SEED`: who does what, and which node is killed when. What comes of it depends on the machine besides.
-//! - `HEADWATER_TRANSACTIONS_SECONDS`: for how long.
+//! - `HEADWATER_SEED`: seed for the producers' actions and the kills. The outcome also depends on timing.
+//! - `HEADWATER_TRANSACTIONS_SECONDS`: duration of the test.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, TcpListener};
@@ -21,22 +21,22 @@ use crate::transactions::{Loader, Reader, coordinator, leader};
 
 const TOPICS: [&str; 4] = ["a", "b", "c", "d"];
 const LOADERS: u32 = 3;
-/// What is left open is given up after so long.
+/// The transaction timeout, after which the coordinator aborts an open transaction.
 const TIMEOUT: Duration = Duration::from_secs(4);
 
-/// What a producer knows of one of its transactions.
+/// The outcome of a transaction, as its producer knows it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fate {
     Committed,
-    /// Aborted, or never ended.
+    /// Aborted, or abandoned without EndTxn.
     Dropped,
-    /// The answer was no, and perhaps it was another's.
+    /// EndTxn returned an error, but an earlier attempt may have taken effect.
     Unknown,
 }
 
 #[derive(Debug)]
 struct Transaction {
-    /// Its numbers, in the order in which they were sent.
+    /// The topic and the value of each record, in send order.
     numbers: Vec<(&'static str, u32)>,
     fate: Fate,
 }
@@ -45,12 +45,13 @@ fn setting(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().expect("a number"))
 }
 
-/// A directory on no disk, where there is such a thing: no power is cut here, and what waits for no disk gets further.
+/// Creates a temporary directory, in RAM if possible. This test cuts no power, and runs more transactions without disk
+/// waits.
 fn memory() -> tempfile::TempDir {
     tempfile::tempdir_in("/dev/shm").unwrap_or_else(|_| directory())
 }
 
-/// A process that can be killed, and comes back as the same.
+/// A daemon that can be killed and restarted with the same arguments.
 struct Process {
     arguments: Vec<String>,
     daemon: Option<Daemon>,
@@ -65,11 +66,11 @@ impl Process {
     }
 }
 
-/// Three of them, with where clients reach each.
+/// Starts three nodes. Returns their processes and their Kafka addresses.
 fn start(dir: &Path) -> (Vec<Process>, Vec<SocketAddr>) {
     let free = || {
         let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
-        listeners.map(|listener| listener.local_addr().expect("it is bound"))
+        listeners.map(|listener| listener.local_addr().expect("a local address"))
     };
     let (ports, peers) = (free(), free().map(|peer| peer.to_string()));
     let process = |at: usize| {
@@ -85,11 +86,11 @@ fn start(dir: &Path) -> (Vec<Process>, Vec<SocketAddr>) {
     ((0..3).map(process).collect(), ports.into())
 }
 
-/// Makes one transaction after the other. A number says whose it is, in which transaction, and where in it.
+/// Runs transactions until `is_over` is set. Each value encodes its producer, its transaction and its position in it.
 fn load(nodes: &[SocketAddr], by: u32, mut random: Random, is_over: &AtomicBool) -> Vec<Transaction> {
     let mut loader = Loader::new(nodes, &format!("loader-{by}"), TIMEOUT);
     let mut transactions = Vec::new();
-    // Relaxed: a request to end, and no more.
+    // Relaxed: the flag only requests a stop and publishes no data.
     while !is_over.load(Ordering::Relaxed) {
         let first = by << 24 | (transactions.len() as u32) << 4;
         let count = 2 + random.below(4) as u32;
@@ -104,12 +105,13 @@ fn run(loader: &mut Loader, numbers: &[(&'static str, u32)], random: &mut Random
     let topics: BTreeSet<_> = numbers.iter().map(|(topic, _)| *topic).collect();
     let is_open = topics.iter().all(|topic| loader.add(topic) == 0);
     if !is_open || !numbers.iter().all(|(topic, number)| loader.send(topic, *number) == 0) {
-        // It has taken too long.
+        // The transaction has timed out.
         loader.begin();
         return Fate::Dropped;
     }
     match random.below(8) {
-        // Its producer comes back under the next epoch, while a record is on its way: that comes before the end, or behind it.
+        // The producer restarts with a new epoch while a record is in flight. The record may arrive before or after the
+        // abort.
         0 | 1 => {
             let mut late = loader.clone();
             let (topic, number) = (numbers[0].0, numbers[0].1 + 15);
@@ -119,10 +121,10 @@ fn run(loader: &mut Loader, numbers: &[(&'static str, u32)], random: &mut Random
                 late.send(topic, number)
             });
             loader.begin();
-            joined("the late record has an answer", sending);
+            joined("the delayed send to finish", sending);
             Fate::Dropped
         }
-        // It is left to itself, and somebody has to give it up.
+        // Abandon the transaction, so that the coordinator must abort it after the timeout.
         2 => {
             let (nodes, name) = (loader.nodes.clone(), format!("heir-{}", numbers[0].1));
             *loader = Loader::new(&nodes, &name, TIMEOUT);
@@ -138,7 +140,7 @@ fn run(loader: &mut Loader, numbers: &[(&'static str, u32)], random: &mut Random
 }
 
 #[test]
-fn a_transaction_is_read_as_a_whole_or_not_at_all_whichever_nodes_are_killed() {
+fn transactions_stay_atomic_while_nodes_are_killed() {
     let seed = setting("HEADWATER_SEED").unwrap_or_else(|| u64::from(std::process::id()));
     let lasts = Duration::from_secs(setting("HEADWATER_TRANSACTIONS_SECONDS").unwrap_or(12));
     println!("HEADWATER_SEED={seed} HEADWATER_TRANSACTIONS_SECONDS={}", lasts.as_secs());
@@ -146,7 +148,7 @@ fn a_transaction_is_read_as_a_whole_or_not_at_all_whichever_nodes_are_killed() {
     let dir = memory();
     let (mut processes, nodes) = start(dir.path());
     for topic in TOPICS {
-        until("the topic is made", || {
+        until("the topic to be created", || {
             let made = ask(nodes[0], METADATA, 4, &metadata_v4(&[topic], true));
             made.is_ok() && crate::cluster::Known::ask_of(nodes[0], topic).is_ok_and(|known| known.leader.is_some())
         });
@@ -162,11 +164,11 @@ fn a_transaction_is_read_as_a_whole_or_not_at_all_whichever_nodes_are_killed() {
     let readers = TOPICS.map(|topic| {
         let (mut reader, is_read) = (Reader::new(&nodes, topic), Arc::clone(&is_read));
         thread::spawn(move || {
-            // Relaxed: as above.
+            // Relaxed: the flag only requests a stop and publishes no data.
             while !is_read.load(Ordering::Relaxed) {
                 reader.read();
             }
-            until("nothing is open any more", || reader.read());
+            until("all transactions to end", || reader.read());
             reader.numbers
         })
     });
@@ -179,17 +181,17 @@ fn a_transaction_is_read_as_a_whole_or_not_at_all_whichever_nodes_are_killed() {
             1 => leader(&nodes, random.pick(&TOPICS)),
             _ => random.pick(&nodes),
         };
-        let process = &mut processes[nodes.iter().position(|node| *node == most_wanted).expect("it is one of them")];
-        // SIGKILL.
+        let process = &mut processes[nodes.iter().position(|node| *node == most_wanted).expect("the target is one of the nodes")];
+        // Dropping the daemon sends SIGKILL.
         drop(process.daemon.take());
         kills += 1;
         thread::sleep(Duration::from_millis(random.below(2000)));
         process.start();
     }
     is_over.store(true, Ordering::Relaxed);
-    let transactions: Vec<_> = loaders.into_iter().flat_map(|loader| joined("a producer ends", loader)).collect();
+    let transactions: Vec<_> = loaders.into_iter().flat_map(|loader| joined("a producer to finish", loader)).collect();
     is_read.store(true, Ordering::Relaxed);
-    let seen = readers.map(|reader| joined("a reader comes to the end", reader));
+    let seen = readers.map(|reader| joined("a reader to finish", reader));
 
     let of = |fate| transactions.iter().filter(|transaction| transaction.fate == fate).count();
     println!(
@@ -201,12 +203,12 @@ fn a_transaction_is_read_as_a_whole_or_not_at_all_whichever_nodes_are_killed() {
     let mut places = BTreeMap::new();
     for (topic, numbers) in TOPICS.into_iter().zip(&seen) {
         let mut again = Reader::new(&nodes, topic);
-        until("all is read again", || again.read());
-        assert_eq!(again.numbers, *numbers, "whoever reads {topic} later reads the same");
+        until("the second read to finish", || again.read());
+        assert_eq!(again.numbers, *numbers, "a later reader of {topic} got different records");
         let mut last = BTreeMap::new();
         for number in numbers {
             let before = last.insert(number >> 24, *number);
-            assert!(before < Some(*number), "{topic} has {number:x} behind {before:x?}");
+            assert!(before < Some(*number), "{topic} has {number:x} after {before:x?}");
             places.insert(*number, topic);
         }
     }
@@ -217,8 +219,8 @@ fn a_transaction_is_read_as_a_whole_or_not_at_all_whichever_nodes_are_killed() {
             Fate::Dropped => there.is_empty(),
             Fate::Unknown => there.is_empty() || there.len() == numbers.len(),
         };
-        assert!(is_right, "of {numbers:x?}, which is {fate:?}, there are {there:x?}");
+        assert!(is_right, "the transaction {numbers:x?} is {fate:?}, but the readers got {there:x?}");
     }
-    assert!(places.is_empty(), "nobody has committed {places:x?}");
+    assert!(places.is_empty(), "the readers got uncommitted records {places:x?}");
     assert!(of(Fate::Committed) > 0 && of(Fate::Dropped) > 0 && kills > 0);
 }

@@ -21,7 +21,7 @@ fn text(path: &Path) -> &str {
 }
 
 #[test]
-fn backup_command_copies_the_directory_of_a_running_or_stopped_daemon() {
+fn backup_command_copies_running_and_stopped_daemon() {
     let dir = directory();
     let [data, live, stopped] = ["data", "live", "stopped"].map(|name| dir.path().join(name));
     let (data, live, stopped) = (text(&data), text(&live), text(&stopped));
@@ -65,7 +65,7 @@ fn three_records(data: &Path) {
 }
 
 #[test]
-fn commands_take_a_policy_for_corruption_and_print_what_they_skip() {
+fn commands_apply_corruption_policy_and_report_skips() {
     let dir = directory();
     let data = text(dir.path());
     three_records(dir.path());
@@ -92,12 +92,12 @@ fn commands_take_a_policy_for_corruption_and_print_what_they_skip() {
     }
     let mut daemon = Daemon::start(&["serve", "--dir", data, "--listen", "127.0.0.1:0", "--on-damage", "skip"]);
     assert_eq!(run(&["consume", "t", "--broker", &daemon.address().to_string()]).1, "first\nthird\n");
-    let alert = joined("an alert comes", std::thread::spawn(move || daemon.told("alert ")));
+    let alert = joined("an alert", std::thread::spawn(move || daemon.told("alert ")));
     assert!(alert.contains("offsets 1..2 of t-0"), "{alert}");
 }
 
 #[test]
-fn verify_exits_as_a_command_that_opens_the_directory_does() {
+fn verify_exit_code_matches_opening_the_directory() {
     type Harm = fn(&Path);
     let harms: [(&str, i32, Harm); 5] = [
         ("corrupt offsets", 5, |data| corrupt(data, b"billing")),
@@ -129,15 +129,15 @@ fn committed_numbers(broker: &Broker, topic: &str) -> Vec<u32> {
     // A new instance of the producer aborts the transaction that the copy has open.
     Loader::new(&[port.addr()], "loader", PATIENCE);
     let mut reader = Reader::new(&[port.addr()], topic);
-    until("all is read", || reader.read());
+    until("all records to be read", || reader.read());
     reader.numbers
 }
 
 #[test]
-fn transaction_is_whole_or_not_committed_in_a_backup() {
+fn transaction_is_atomic_in_a_backup() {
     let fs = Simulated::memory();
     let broker = open_on(&fs);
-    // One is copied before the transaction log in the order of names, and one after it.
+    // Topics are copied in name order, so one of these is copied before the transaction log and one after it.
     let topics = ["A", "b"].map(|name| small_topic(&broker, name).name().to_string());
     let port = broker.listen("127.0.0.1:0").expect("a port");
     let loader = Mutex::new(Loader::new(&[port.addr()], "loader", PATIENCE));
@@ -152,7 +152,8 @@ fn transaction_is_whole_or_not_committed_in_a_backup() {
         }
     });
     for budget in 0..24 {
-        // A step comes before each of the backup's first writes to a segment, so each backup meets them elsewhere.
+        // Run one step before each of the backup's first `budget` segment operations, so that each backup sees a
+        // different interleaving.
         let (left, theirs) = (AtomicU32::new(budget), Arc::clone(&step));
         fs.on_operation(move |_, operation| {
             let is_copying =
@@ -174,7 +175,7 @@ fn transaction_is_whole_or_not_committed_in_a_backup() {
 }
 
 #[test]
-fn cluster_node_refuses_backups_and_agrees_with_verify_about_its_files() {
+fn cluster_node_rejects_backup_and_agrees_with_verify() {
     let dir = directory();
     let (data, copy) = (dir.path().join("data"), dir.path().join("copy"));
     let open = || {
@@ -183,7 +184,7 @@ fn cluster_node_refuses_backups_and_agrees_with_verify_about_its_files() {
     };
     let node = open().expect("a node");
     small_topic(&node, "t").producer().expect("built").send(Record::new("v0")).expect("sent");
-    assert_eq!(node.backup(&copy).expect_err("it is a node").kind(), "unsupported");
+    assert_eq!(node.backup(&copy).expect_err("a cluster node cannot be backed up").kind(), "unsupported");
     node.close(Duration::from_secs(30)).expect("closed");
     let (code, _, told) = run(&["backup", "--dir", text(&data), text(&copy)]);
     assert!(code == 1 && told.contains("cannot back up a cluster") && !copy.exists(), "{code}: {told}");

@@ -1,4 +1,4 @@
-//! A Kafka client that is made of bytes: it can say what no real one would.
+//! A minimal Kafka client with hand-encoded requests. It can send requests that no real client would.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -20,36 +20,36 @@ pub(crate) struct Client<S = TcpStream>(pub(crate) S);
 
 impl Client {
     pub(crate) fn connect(address: SocketAddr) -> Self {
-        let stream = TcpStream::connect_timeout(&address, PATIENCE).expect("somebody listens");
-        stream.set_read_timeout(Some(PATIENCE)).expect("it is not zero");
-        stream.set_write_timeout(Some(PATIENCE)).expect("it is not zero");
+        let stream = TcpStream::connect_timeout(&address, PATIENCE).expect("connected");
+        stream.set_read_timeout(Some(PATIENCE)).expect("the timeout is not zero");
+        stream.set_write_timeout(Some(PATIENCE)).expect("the timeout is not zero");
         Self(stream)
     }
 }
 
 impl<S: Read + Write> Client<S> {
     pub(crate) fn send(&mut self, key: i16, version: i16, correlation_id: i32, body: &[u8]) {
-        self.0.write_all(&frame(key, version, correlation_id, body)).expect("the other end reads");
+        self.0.write_all(&frame(key, version, correlation_id, body)).expect("write the request");
     }
 
-    /// The next answer: its correlation id, and what follows that.
+    /// Reads the next response. Returns its correlation ID and its body.
     pub(crate) fn receive(&mut self) -> (i32, Vec<u8>) {
         let mut length = [0; 4];
-        self.0.read_exact(&mut length).expect("an answer comes");
+        self.0.read_exact(&mut length).expect("read the response length");
         let mut answer = vec![0; u32::from_be_bytes(length) as usize];
-        self.0.read_exact(&mut answer).expect("an answer comes in full");
+        self.0.read_exact(&mut answer).expect("read the whole response");
         let body = answer.split_off(4);
         (i32::from_be_bytes(answer.try_into().expect("four bytes were left")), body)
     }
 
-    /// Asks for ApiVersions in version 0; the other end is well if this returns.
+    /// Asserts that the broker responds successfully to an ApiVersions request of version 0.
     pub(crate) fn check_served(&mut self) {
         self.send(API_VERSIONS, 0, 77, &[]);
         let (correlation_id, body) = self.receive();
         assert_eq!((correlation_id, &body[..2]), (77, &[0, 0][..]));
     }
 
-    /// Logs in by name and password; the code that it hears.
+    /// Authenticates with SASL/PLAIN. Returns the error code.
     pub(crate) fn log_in(&mut self, user: &str, password: &str) -> i16 {
         self.send(SASL_HANDSHAKE, 1, 1, b"\0\x05PLAIN");
         assert_eq!(self.receive().1[..2], [0, 0], "PLAIN is not offered");
@@ -58,7 +58,7 @@ impl<S: Read + Write> Client<S> {
         i16::from_be_bytes(self.receive().1[..2].try_into().expect("two bytes"))
     }
 
-    /// Waits for the other end to close the connection, and gives what came before.
+    /// Waits for the broker to close the connection. Returns the bytes received until then.
     pub(crate) fn until_closed(mut self) -> Vec<u8> {
         let mut come = Vec::new();
         match self.0.read_to_end(&mut come) {
@@ -70,19 +70,19 @@ impl<S: Read + Write> Client<S> {
     }
 }
 
-/// A broker that makes topics of four partitions on demand.
+/// Opens a broker that creates topics on demand, with four partitions each.
 pub(crate) fn on_demand(fs: &Simulated) -> Broker {
     let mut config = TopicConfig::default();
     config.partitions = 4;
     builder_on(fs).create_topics_on_demand(config).open().expect("the broker opens")
 }
 
-/// A request of a client that calls itself "test".
+/// Builds a length-prefixed request with the client ID "test".
 pub(crate) fn frame(key: i16, version: i16, correlation_id: i32, body: &[u8]) -> Vec<u8> {
     frame_of("test", key, version, correlation_id, body)
 }
 
-/// The same of a client that calls itself otherwise.
+/// Builds a length-prefixed request with the given client ID.
 pub(crate) fn frame_of(client_id: &str, key: i16, version: i16, correlation_id: i32, body: &[u8]) -> Vec<u8> {
     let mut frame = [&key.to_be_bytes()[..], &version.to_be_bytes(), &correlation_id.to_be_bytes()].concat();
     frame.extend((client_id.len() as u16).to_be_bytes());
@@ -91,7 +91,7 @@ pub(crate) fn frame_of(client_id: &str, key: i16, version: i16, correlation_id: 
     [&(frame.len() as u32).to_be_bytes()[..], &frame].concat()
 }
 
-/// The body of a Metadata request, version 4: may topics be made?
+/// Builds the body of a version 4 Metadata request. `may_create` allows automatic topic creation.
 pub(crate) fn metadata_v4(topics: &[&str], may_create: bool) -> Vec<u8> {
     let mut body = (topics.len() as u32).to_be_bytes().to_vec();
     for topic in topics {
@@ -102,11 +102,11 @@ pub(crate) fn metadata_v4(topics: &[&str], may_create: bool) -> Vec<u8> {
     body
 }
 
-/// The body of a Fetch request, version 4, for what partition 0 of a topic has from an offset on, or gets.
+/// Builds the body of a version 4 Fetch request for partition 0 of `topic`, which waits up to `wait` for records.
 pub(crate) fn fetch_v4(topic: &str, from: u64, wait: Duration) -> Vec<u8> {
-    let mut body = (-1_i32).to_be_bytes().to_vec(); // a consumer
+    let mut body = (-1_i32).to_be_bytes().to_vec(); // replica ID of a consumer
     body.extend((wait.as_millis() as i32).to_be_bytes());
-    body.extend(1_i32.to_be_bytes()); // one byte would be news
+    body.extend(1_i32.to_be_bytes()); // min_bytes
     body.extend((1_i32 << 20).to_be_bytes());
     body.push(0);
     body.extend(1_i32.to_be_bytes());
@@ -119,10 +119,11 @@ pub(crate) fn fetch_v4(topic: &str, from: u64, wait: Duration) -> Vec<u8> {
     body
 }
 
-/// A record as it stands in a batch: its length, attributes, time, offset, no key, the value, no headers.
+/// An encoded record: length, attributes, timestamp delta, offset delta, no key, the value, no headers.
 pub(crate) const RECORD: &[u8] = &[16, 0, 0, 0, 1, 4, b'h', b'i', 0];
 
-/// The first batch of producer 7, with one record, as an idempotent client makes it: compressed as the attributes say.
+/// Builds the first batch of idempotent producer 7, with one record. `records` must be compressed as `attributes`
+/// specifies.
 pub(crate) fn batch(records: &[u8], attributes: i16) -> Vec<u8> {
     let (last_offset, time) = (0_i32.to_be_bytes(), 1_000_i64.to_be_bytes());
     let producer = [&7_i64.to_be_bytes()[..], &0_i16.to_be_bytes(), &0_i32.to_be_bytes()].concat();
@@ -133,16 +134,16 @@ pub(crate) fn batch(records: &[u8], attributes: i16) -> Vec<u8> {
     [&0_i64.to_be_bytes()[..], &(rest.len() as u32).to_be_bytes(), &rest].concat()
 }
 
-/// The CRC-32C of what stands behind it in a batch.
+/// Computes the CRC-32C of `bytes`, as used for the checksum of a record batch.
 pub(crate) fn crc(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(!0_u32, |crc, byte| {
         (0..8).fold(crc ^ u32::from(*byte), |crc, _| (crc >> 1) ^ if crc & 1 == 1 { 0x82f6_3b78 } else { 0 })
     })
 }
 
-/// The body of a Produce request, version 3, with these records for partition 0 of a topic.
+/// Builds the body of a version 3 Produce request for partition 0 of `topic`.
 pub(crate) fn produce_v3(topic: &str, acks: i16, records: &[u8]) -> Vec<u8> {
-    let mut body = (-1_i16).to_be_bytes().to_vec(); // no transaction
+    let mut body = (-1_i16).to_be_bytes().to_vec(); // no transactional ID
     body.extend(acks.to_be_bytes());
     body.extend(30_000_i32.to_be_bytes());
     body.extend(1_i32.to_be_bytes());

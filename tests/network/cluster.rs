@@ -1,7 +1,8 @@
-//! Several brokers with a port each: clients of one find their way to the others, and lose nothing when one ends.
+//! Kafka clients of a cluster: they discover the other nodes from any node, and lose nothing when a node stops.
 //!
-//! The client here does what all of Kafka's do: it asks anybody who leads, goes there, and asks again when that one
-//! refuses or is gone. A record is sent under its number until somebody says where it is.
+//! The client here behaves like Kafka's clients. It requests metadata from any node, connects to the leader, and
+//! refreshes the metadata when the leader returns an error or is unreachable. It resends a record with the same
+//! sequence number until the record is acknowledged.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -22,7 +23,7 @@ const NOT_LEADER_OR_FOLLOWER: i16 = 6;
 const NOT_COORDINATOR: i16 = 16;
 const UNKNOWN_MEMBER_ID: i16 = 25;
 
-/// Three nodes, each with a port that the others know.
+/// Opens three nodes with a Kafka listener each, creates `orders`, and waits until every node knows all listeners.
 pub(crate) fn open() -> Vec<(Port, Broker)> {
     let seeds = addresses(3);
     let open = |(name, address): (&str, &String)| {
@@ -31,8 +32,8 @@ pub(crate) fn open() -> Vec<(Port, Broker)> {
         (broker.listen("127.0.0.1:0").expect("a port"), broker)
     };
     let nodes: Vec<_> = ["a", "b", "c"].into_iter().zip(&seeds).map(open).collect();
-    nodes[0].1.topic("orders").create().expect("made");
-    until("all know of all", || {
+    nodes[0].1.topic("orders").create().expect("created");
+    until("every node to know all nodes and the leader", || {
         nodes.iter().all(|(port, _)| {
             Known::ask(port.addr()).is_ok_and(|known| known.nodes.len() == 3 && known.leader.is_some())
         })
@@ -40,7 +41,7 @@ pub(crate) fn open() -> Vec<(Port, Broker)> {
     nodes
 }
 
-/// What a node says of its cluster, and of partition 0 of a topic.
+/// A node's Metadata response: the brokers, the cluster ID, and the leader of partition 0 of one topic.
 pub(crate) struct Known {
     nodes: Vec<SocketAddr>,
     cluster: String,
@@ -54,17 +55,17 @@ impl Known {
 
     pub(crate) fn ask_of(address: SocketAddr, topic: &str) -> io::Result<Self> {
         let mut answer = ask(address, METADATA, 4, &metadata_v4(&[topic], false))?;
-        answer.number::<4>(); // throttled for so long
+        answer.number::<4>(); // throttle time
         let nodes: Vec<_> = (0..answer.number::<4>())
             .map(|_| {
                 let (id, host, port) = (answer.number::<4>(), answer.text(), answer.number::<4>());
-                answer.text(); // its rack
+                answer.text(); // rack
                 (id, format!("{host}:{port}").parse().expect("an address"))
             })
             .collect();
         let cluster = answer.text();
         let _controller = answer.number::<4>();
-        assert_eq!(answer.number::<4>(), 1, "one topic was asked for");
+        assert_eq!(answer.number::<4>(), 1, "the response must have exactly one topic");
         let (_error, _name, _is_internal) = (answer.number::<2>(), answer.text(), answer.number::<1>());
         let partitions = answer.number::<4>();
         let leader = (partitions > 0).then(|| {
@@ -76,31 +77,31 @@ impl Known {
     }
 }
 
-/// An answer, read from its beginning.
+/// A cursor over the bytes of a response.
 pub(crate) struct Answer(io::Cursor<Vec<u8>>);
 
 impl Answer {
     pub(crate) fn number<const BYTES: usize>(&mut self) -> i64 {
         let mut bytes = [0; BYTES];
-        self.0.read_exact(&mut bytes).expect("the answer goes on");
+        self.0.read_exact(&mut bytes).expect("the response is not truncated");
         let sign = if bytes[0] < 0x80 { 0 } else { -1 };
         bytes.iter().fold(sign, |number, byte| number << 8 | i64::from(*byte))
     }
 
-    /// Nothing where there is none.
+    /// Reads a nullable string. Returns an empty string for null.
     pub(crate) fn text(&mut self) -> String {
         let len = self.number::<2>().max(0) as usize;
-        String::from_utf8(self.bytes(len)).expect("a text")
+        String::from_utf8(self.bytes(len)).expect("UTF-8")
     }
 
     pub(crate) fn bytes(&mut self, len: usize) -> Vec<u8> {
         let mut bytes = vec![0; len];
-        self.0.read_exact(&mut bytes).expect("the answer goes on");
+        self.0.read_exact(&mut bytes).expect("the response is not truncated");
         bytes
     }
 }
 
-/// Asks over a connection of its own.
+/// Sends one request on a new connection and returns the response.
 pub(crate) fn ask(address: SocketAddr, key: i16, version: i16, body: &[u8]) -> io::Result<Answer> {
     let mut stream = TcpStream::connect_timeout(&address, PATIENCE)?;
     stream.set_read_timeout(Some(PATIENCE))?;
@@ -110,11 +111,11 @@ pub(crate) fn ask(address: SocketAddr, key: i16, version: i16, body: &[u8]) -> i
     let mut answer = vec![0; u32::from_be_bytes(length) as usize];
     stream.read_exact(&mut answer)?;
     let mut answer = Answer(io::Cursor::new(answer));
-    assert_eq!(answer.number::<4>(), 1, "it answers this request");
+    assert_eq!(answer.number::<4>(), 1, "wrong correlation ID");
     Ok(answer)
 }
 
-/// A client that knows who leads, as far as it was told.
+/// A client that caches the address of the partition's leader.
 struct Client {
     nodes: Vec<SocketAddr>,
     leader: Option<SocketAddr>,
@@ -125,10 +126,10 @@ impl Client {
         Self { nodes: nodes.iter().map(|(port, _)| port.addr()).collect(), leader: None }
     }
 
-    /// Asks whoever leads until that one does what it is asked.
+    /// Calls `act` with the leader's address until it succeeds, and refreshes the leader after each failure.
     fn at_leader<T>(&mut self, mut act: impl FnMut(SocketAddr) -> io::Result<Result<T, i64>>) -> T {
         let mut done = None;
-        until("the leader does it", || {
+        until("the request to succeed at the leader", || {
             let told = || self.nodes.iter().find_map(|node| Known::ask(*node).ok()?.leader);
             self.leader = self.leader.or_else(told);
             done = self.leader.and_then(|leader| act(leader).ok()?.ok());
@@ -137,22 +138,22 @@ impl Client {
             }
             done.is_some()
         });
-        done.expect("it is done")
+        done.expect("the wait above produced a result")
     }
 }
 
-/// A batch of one record, the `number`th of its producer. The value is that number.
+/// Builds a batch of one record. `number` is both its sequence number and its value.
 pub(crate) fn batch(producer_id: i64, number: u32) -> Vec<u8> {
     const BEFORE_CHECKSUM: usize = 8 + 4 + 4 + 1;
-    let mut batch = [0; 8].to_vec(); // the offset is the broker's to give
-    batch.extend(60_u32.to_be_bytes()); // so much follows
+    let mut batch = [0; 8].to_vec(); // base offset, which the broker assigns
+    batch.extend(60_u32.to_be_bytes()); // batch length
     batch.extend([0, 0, 0, 0, 2]);
-    batch.extend([0; 4 + 2 + 4 + 8 + 8]); // the checksum; no attributes; one record; of 1970
+    batch.extend([0; 4 + 2 + 4 + 8 + 8]); // checksum, attributes, last offset delta and timestamps: all zero
     batch.extend(producer_id.to_be_bytes());
-    batch.extend([0; 2]); // its first epoch
+    batch.extend([0; 2]); // producer epoch
     batch.extend(number.to_be_bytes());
     batch.extend(1_u32.to_be_bytes());
-    batch.extend([20, 0, 0, 0, 1, 8]); // ten bytes; no key; a value of four bytes
+    batch.extend([20, 0, 0, 0, 1, 8]); // record length 10, no key, value length 4
     batch.extend(number.to_be_bytes());
     batch.push(0);
     let checksum = crc_fast::crc32_iscsi(&batch[BEFORE_CHECKSUM + 4..]);
@@ -168,11 +169,11 @@ fn produce(leader: SocketAddr, records: &[u8]) -> io::Result<Result<i64, i64>> {
     Ok(if error == 0 { Ok(offset) } else { Err(error) })
 }
 
-/// The numbers that `orders` has from an offset on.
+/// Fetches from `orders` at offset `from`. Returns the values as numbers, or the error code.
 fn fetch(leader: SocketAddr, from: u64) -> io::Result<Result<Vec<u32>, i64>> {
     const BATCH_BYTES: usize = 72;
     let mut answer = ask(leader, FETCH, 4, &fetch_v4("orders", from, Duration::from_millis(100)))?;
-    answer.number::<4>(); // throttled for so long
+    answer.number::<4>(); // throttle time
     let (_topics, _name, _partitions, _index) =
         (answer.number::<4>(), answer.text(), answer.number::<4>(), answer.number::<4>());
     let (error, _end, _stable_end, _aborted) =
@@ -192,7 +193,7 @@ fn fetch(leader: SocketAddr, from: u64) -> io::Result<Result<Vec<u32>, i64>> {
 }
 
 #[test]
-fn an_idempotent_producer_and_a_consumer_outlive_the_leader_and_lose_and_double_nothing() {
+fn idempotent_producer_and_consumer_survive_leader_failover() {
     const RECORDS: u32 = 300;
     let mut nodes = open();
     let mut reader = Client::of(&nodes);
@@ -207,32 +208,32 @@ fn an_idempotent_producer_and_a_consumer_outlive_the_leader_and_lose_and_double_
 
     let mut producer = Client::of(&nodes);
     let no_transaction = [&(-1_i16).to_be_bytes()[..], &[0; 4]].concat();
-    let mut answer = ask(producer.nodes[1], INIT_PRODUCER_ID, 0, &no_transaction).expect("it answers");
+    let mut answer = ask(producer.nodes[1], INIT_PRODUCER_ID, 0, &no_transaction).expect("a response");
     let (_throttled, error, id) = (answer.number::<4>(), answer.number::<2>(), answer.number::<8>());
     assert_eq!(error, 0);
     let mut ending = None;
     for number in 0..RECORDS {
         if number == RECORDS / 3 {
-            let leader = producer.leader.expect("it was found");
-            let at = nodes.iter().position(|(port, _)| port.addr() == leader).expect("one of them");
+            let leader = producer.leader.expect("the producer has a leader");
+            let at = nodes.iter().position(|(port, _)| port.addr() == leader).expect("the leader is one of the nodes");
             let node = nodes.remove(at);
             ending = Some(thread::spawn(move || drop(node)));
         }
         let records = batch(id, number);
         let offset = producer.at_leader(|leader| produce(leader, &records));
-        assert_eq!(offset, i64::from(number), "where a record is");
+        assert_eq!(offset, i64::from(number), "the record has the wrong offset");
     }
-    assert_eq!(joined("the consumer has all", consumer), (0..RECORDS).collect::<Vec<_>>());
-    joined("the first leader ends", ending.expect("it was told to"));
+    assert_eq!(joined("the consumer to read all records", consumer), (0..RECORDS).collect::<Vec<_>>());
+    joined("the first leader to stop", ending.expect("the shutdown was started"));
 }
 
 #[test]
-fn who_does_not_lead_or_coordinate_says_so_and_all_agree_who_does() {
+fn nodes_agree_on_leader_and_coordinator_and_others_reject() {
     let nodes = open();
-    let known: Vec<_> = nodes.iter().map(|(port, _)| Known::ask(port.addr()).expect("it answers")).collect();
+    let known: Vec<_> = nodes.iter().map(|(port, _)| Known::ask(port.addr()).expect("a response")).collect();
     assert!(known.iter().all(|other| (&other.cluster, &other.nodes) == (&known[0].cluster, &known[0].nodes)));
-    let producers = || nodes.iter().map(|(port, _)| produce(port.addr(), &batch(-1, 0)).expect("it answers"));
-    until("one leads", || {
+    let producers = || nodes.iter().map(|(port, _)| produce(port.addr(), &batch(-1, 0)).expect("a response"));
+    until("exactly one leader", || {
         let refused = producers().filter(|produced| *produced == Err(NOT_LEADER_OR_FOLLOWER.into()));
         refused.count() == 2
     });
@@ -240,17 +241,17 @@ fn who_does_not_lead_or_coordinate_says_so_and_all_agree_who_does() {
     let name = b"\0\x07billing";
     let coordinators = || {
         nodes.iter().map(|(port, _)| {
-            let mut found = ask(port.addr(), FIND_COORDINATOR, 0, name).expect("it answers");
+            let mut found = ask(port.addr(), FIND_COORDINATOR, 0, name).expect("a response");
             let (error, _id, host, port) =
                 (found.number::<2>(), found.number::<4>(), found.text(), found.number::<4>());
             (error == 0).then(|| format!("{host}:{port}"))
         })
     };
-    until("all name one coordinator", || {
+    until("all nodes to agree on the coordinator", || {
         let named: Vec<_> = coordinators().collect();
         let heard = |(port, _): &(Port, Broker)| {
             let heartbeat = [&name[..], &[0; 4], b"\0\x01m"].concat();
-            let code = ask(port.addr(), HEARTBEAT, 0, &heartbeat).expect("it answers").number::<2>();
+            let code = ask(port.addr(), HEARTBEAT, 0, &heartbeat).expect("a response").number::<2>();
             let is_it = named[0] == Some(port.addr().to_string());
             code == i64::from(if is_it { UNKNOWN_MEMBER_ID } else { NOT_COORDINATOR })
         };
@@ -258,12 +259,12 @@ fn who_does_not_lead_or_coordinate_says_so_and_all_agree_who_does() {
     });
 }
 
-/// Its consumers were told that there is nothing new, while others may have gone on.
+/// Otherwise its consumers would get empty fetches, while a new leader may be accepting records.
 #[test]
-fn a_leader_without_a_majority_sends_its_clients_away() {
+fn leader_without_quorum_rejects_fetches() {
     let mut nodes = open();
     let leader = Client::of(&nodes).at_leader(|leader| Ok(fetch(leader, 0)?.map(|_| leader)));
     nodes.retain(|(port, _)| port.addr() == leader);
-    until("it says so", || fetch(leader, 0).expect("it answers").is_err());
-    until("it names nobody", || Known::ask(leader).expect("it answers").leader.is_none());
+    until("the fetch to fail", || fetch(leader, 0).expect("a response").is_err());
+    until("the metadata to have no leader", || Known::ask(leader).expect("a response").leader.is_none());
 }

@@ -1,6 +1,6 @@
-//! Faults that a test has written down, and a clock that it moves: what a client notices, and what was really done.
+//! Injected faults and the manual clock: the effect that a client sees, and the effect on the broker's state.
 //!
-//! What fails here in the field: a test of somebody else's that passes though its subject was never hit, or that hangs.
+//! These tests guard against a user's test that hangs, or that passes although its fault never fired.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ fn bytes(bytes: &[u8]) -> Vec<u8> {
     [&(bytes.len() as u32).to_be_bytes()[..], bytes].concat()
 }
 
-/// Version 3, with acks from all.
+/// Builds the body of a version 3 Produce request with `acks=all`.
 fn produce(topics: &[&str]) -> Vec<u8> {
     let no_transaction_all_acks = [0xff; 4];
     let mut body =
@@ -41,10 +41,11 @@ fn produce(topics: &[&str]) -> Vec<u8> {
     body
 }
 
-/// The code that a topic's first partition has in an answer: it stands behind the name, a count and a number.
+/// Returns the error code of a topic's first partition in a response. It follows the name, a count and the partition
+/// index.
 fn code_of(answer: &[u8], topic: &str) -> ErrorCode {
     let name = string(topic);
-    let at = answer.windows(name.len()).position(|window| window == name).expect("the topic is in the answer");
+    let at = answer.windows(name.len()).position(|window| window == name).expect("the topic is in the response");
     let code = &answer[at + name.len() + 8..][..2];
     ErrorCode(i16::from_be_bytes(code.try_into().expect("two bytes")))
 }
@@ -57,7 +58,7 @@ fn with_topics(names: &[&str]) -> (Broker, Port) {
 }
 
 fn records(broker: &Broker, topic: &str) -> u64 {
-    broker.topic(topic).open().expect("it is there").offsets(0).expect("its first partition").end
+    broker.topic(topic).open().expect("the topic exists").offsets(0).expect("partition 0").end
 }
 
 fn ask(client: &mut Client, key: i16, version: i16, body: &[u8]) -> Vec<u8> {
@@ -66,7 +67,7 @@ fn ask(client: &mut Client, key: i16, version: i16, body: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn an_error_strikes_the_topic_that_it_is_for_and_the_others_are_served() {
+fn injected_error_affects_only_its_topic() {
     let (broker, port) = with_topics(&["invoices", "orders"]);
     port.script(Fault::error(Api::Produce, ErrorCode::NOT_ENOUGH_REPLICAS).topic("orders").times(2)).unwrap();
     port.script(Fault::error(Api::Produce, ErrorCode::REQUEST_TIMED_OUT).client("somebody else")).unwrap();
@@ -86,7 +87,7 @@ fn an_error_strikes_the_topic_that_it_is_for_and_the_others_are_served() {
 }
 
 #[test]
-fn before_a_disconnect_nothing_was_done_and_before_a_lost_answer_everything() {
+fn disconnect_stores_nothing_and_dropped_response_stores_record() {
     let (broker, port) = with_topics(&["orders"]);
     port.script(Fault::disconnect(Api::Produce)).unwrap();
     port.script(Fault::lose_answer(Api::Produce)).unwrap();
@@ -96,18 +97,18 @@ fn before_a_disconnect_nothing_was_done_and_before_a_lost_answer_everything() {
         assert!(client.until_closed().is_empty());
         assert_eq!(records(&broker, "orders"), stored);
     }
-    // What idempotent producers are for: the third try is told where the second one's record is.
+    // The producer is idempotent, so the third attempt is recognized as a duplicate of the second.
     let answer = ask(&mut Client::connect(port.addr()), PRODUCE, 3, &produce(&["orders"]));
     assert_eq!(code_of(&answer, "orders"), ErrorCode::NONE);
     assert_eq!(records(&broker, "orders"), 1);
 }
 
 #[test]
-fn a_new_leader_is_found_by_asking_for_metadata() {
+fn leader_change_fails_requests_until_metadata_refresh() {
     let (broker, port) = with_topics(&["orders"]);
     port.script(Fault::leader_change("orders", 0)).unwrap();
     let mut client = Client::connect(port.addr());
-    // Clients begin with it, and it must not spare them.
+    // Clients start with a Metadata request, which must not use up the fault.
     ask(&mut client, METADATA, 7, &crate::client::metadata_v4(&["orders"], false));
     for _ in 0..2 {
         let answer = ask(&mut client, PRODUCE, 3, &produce(&["orders"]));
@@ -125,7 +126,7 @@ fn a_new_leader_is_found_by_asking_for_metadata() {
 }
 
 #[test]
-fn an_answer_is_lost_only_where_something_was_done() {
+fn drop_response_fires_only_after_successful_request() {
     let (broker, port) = with_topics(&["orders"]);
     port.script(Fault::lose_answer(Api::Produce)).unwrap();
     port.script(Fault::leader_change("orders", 0)).unwrap();
@@ -141,7 +142,7 @@ fn an_answer_is_lost_only_where_something_was_done() {
 }
 
 #[test]
-fn what_could_never_strike_is_refused() {
+fn fault_that_can_never_fire_is_rejected() {
     let (_broker, port) = with_topics(&["orders"]);
     let refused = |fault| port.script(fault).unwrap_err().kind();
     assert_eq!(refused(Fault::disconnect(Api::Heartbeat).topic("orders")), "invalid_config");
@@ -153,7 +154,7 @@ fn what_could_never_strike_is_refused() {
 }
 
 #[test]
-fn cleared_faults_do_not_strike() {
+fn cleared_faults_do_not_fire() {
     let (_broker, port) = with_topics(&["orders"]);
     port.script(Fault::disconnect(Api::Metadata).always()).unwrap();
     let timeout = port.wait_for_faults(Duration::from_millis(1)).unwrap_err();
@@ -181,7 +182,7 @@ fn with_clock() -> (Clock, Broker, Port) {
 }
 
 #[test]
-fn a_delayed_answer_comes_when_the_clock_was_moved() {
+fn delayed_response_arrives_when_clock_advances() {
     let (clock, _broker, port) = with_clock();
     let late = Duration::from_secs(3_600);
     port.script(Fault::delay(Api::Metadata, late)).unwrap();
@@ -193,7 +194,7 @@ fn a_delayed_answer_comes_when_the_clock_was_moved() {
 }
 
 #[test]
-fn a_member_is_evicted_by_moving_the_clock() {
+fn advancing_the_clock_evicts_a_member() {
     let (clock, _broker, port) = with_clock();
     let mut client = Client::connect(port.addr());
     let session_timeout = Duration::from_secs(45);
@@ -202,7 +203,8 @@ fn a_member_is_evicted_by_moving_the_clock() {
     let protocols = [&[0, 0, 0, 1][..], &string("range"), &bytes(&subscription)].concat();
     let joining = [&string("billing")[..], &timeout, &timeout, &string(""), &string("consumer"), &protocols].concat();
     let joined = ask(&mut client, JOIN_GROUP, 1, &joining);
-    // The code, the generation, the protocol; the leader is the member itself, or nobody, and then comes its name.
+    // The response has the error code, the generation, the protocol, the leader (this member, or empty), and the member
+    // ID.
     assert_eq!(joined[..2], [0, 0]);
     let (generation, rest) = (&joined[2..6], &joined[6 + 2 + 5..]);
     let skip = |rest: &[u8]| 2 + usize::from(u16::from_be_bytes([rest[0], rest[1]]));
@@ -218,17 +220,17 @@ fn a_member_is_evicted_by_moving_the_clock() {
 }
 
 #[test]
-fn a_long_poll_ends_when_the_clock_was_moved() {
+fn long_poll_ends_when_clock_advances() {
     let (clock, _broker, port) = with_clock();
     let mut client = Client::connect(port.addr());
-    // Nobody's replica, four minutes, at least one byte, at most 65,536, and all records.
+    // Replica ID -1, a wait of four minutes, 1 to 65,536 bytes, and `read_uncommitted`.
     let wait = Duration::from_secs(240);
     let limits = [&(-1_i32).to_be_bytes()[..], &240_000_i32.to_be_bytes(), &[0, 0, 0, 1, 0, 1, 0, 0, 0]].concat();
     let partition = [&[0, 0, 0, 1, 0, 0, 0, 0][..], &0_i64.to_be_bytes(), &[0, 1, 0, 0]].concat();
     let fetch = [&limits[..], &[0, 0, 0, 1], &string("orders"), &partition].concat();
     client.send(FETCH, 4, 5, &fetch);
     let answered = std::thread::spawn(move || client.receive());
-    // It may not have begun to wait when the clock is moved first.
+    // Advance repeatedly, because the fetch may not be waiting yet at the first advance.
     while !answered.is_finished() {
         clock.advance(wait);
         std::thread::yield_now();
@@ -237,7 +239,7 @@ fn a_long_poll_ends_when_the_clock_was_moved() {
 }
 
 #[test]
-fn a_node_whose_disk_has_failed_answers_produce_with_retriable_codes() {
+fn produce_on_failed_disk_gets_retriable_error() {
     let (disk, seeds) = (Simulated::memory(), addresses(1));
     let cluster = Cluster::new("a", &seeds[0]).seeds(&seeds).bootstrap_expect(1).insecure();
     let broker = builder_on(&disk).cluster(cluster).open().expect("a node");
@@ -253,7 +255,7 @@ fn a_node_whose_disk_has_failed_answers_produce_with_retriable_codes() {
 }
 
 #[test]
-fn a_commit_on_a_full_disk_gets_a_code_that_consumers_retry() {
+fn commit_on_full_disk_gets_retriable_error() {
     let disk = Simulated::memory();
     let broker = builder_on(&disk).open().expect("a broker");
     broker.topic("orders").create().expect("a topic");

@@ -1,4 +1,5 @@
-//! Members of both of Kafka's group protocols, made of bytes. All are in group `billing` and read topic `orders`.
+//! Minimal clients for both of Kafka's group protocols, encoded by hand. All are in group `billing` and read topic
+//! `orders`.
 
 use std::net::SocketAddr;
 use std::thread;
@@ -68,7 +69,7 @@ pub(crate) fn describe(at: SocketAddr) -> (String, i64) {
 /// A member of the classic protocol.
 #[derive(Clone, Debug)]
 pub(crate) struct Classic {
-    /// `sessioned` is Kafka Connect's, whose groups a client leads.
+    /// The assignment protocol. `sessioned` is Kafka Connect's, in which the group leader computes the assignment.
     protocol: &'static str,
     pub(crate) instance: Option<&'static str>,
     pub(crate) id: String,
@@ -81,7 +82,8 @@ impl Classic {
         Self { protocol, instance: None, id: String::new(), generation: -1, assignment: Vec::new() }
     }
 
-    /// Returns two members of a stable group. A leader assigns each member its id.
+    /// Joins two members and returns them once the group is stable. With client-side assignment, each member's
+    /// assignment is its own ID.
     pub(crate) fn pair(at: SocketAddr, mut first: Self, mut second: Self) -> [Self; 2] {
         assert_eq!((first.join(at), first.sync(at, &[])), (0, 0));
         thread::scope(|scope| {
@@ -112,7 +114,8 @@ impl Classic {
         error
     }
 
-    /// Fetches its assignment, and returns the error code. As the leader, it assigns each of `members` its id.
+    /// Sends SyncGroup, stores the assignment and returns the error code. As the leader, assigns each of `members` its
+    /// own ID.
     pub(crate) fn sync(&mut self, at: SocketAddr, members: &[String]) -> i64 {
         let assignments = members.iter().flat_map(|id| [text(id), bytes(id.as_bytes())].concat()).collect();
         let mut answer = request(at, SYNC_GROUP, 3, &[self.identity(), int(members.len() as i32), assignments]);
@@ -158,7 +161,7 @@ impl Modern {
         self.send(at, vec![u8::from(self.epoch == 0)])
     }
 
-    /// Reports that it owns exactly its last assignment.
+    /// Sends a heartbeat that reports the last assignment as owned. Returns the error code.
     pub(crate) fn acknowledge(&mut self, at: SocketAddr) -> i64 {
         let partitions = self.assigned.iter().flat_map(|partition| int(*partition)).collect();
         self.send(at, [vec![2], self.topic.clone(), vec![self.assigned.len() as u8 + 1], partitions, vec![0]].concat())

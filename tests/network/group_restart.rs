@@ -19,7 +19,7 @@ use crate::group_clients::{
 use crate::support::{builder_on, close, machine, until};
 use crate::transactions::coordinator;
 
-/// Two protocols that the broker leads, and one that a client leads.
+/// Two protocols for which the broker computes the assignment, and one for which the group leader does.
 const PROTOCOLS: [&str; 3] = ["range", "cooperative-sticky", "sessioned"];
 
 /// A broker with a manual clock, and topic `orders` with four partitions.
@@ -46,7 +46,7 @@ impl Node {
         Self { port: Some(self.broker.listen("127.0.0.1:0").expect("the port opens")), ..self }
     }
 
-    /// Loses everything that was not synced, and opens the broker again without a port.
+    /// Discards everything that was not synced, and reopens the broker without a listener.
     fn power_cut(self) -> Self {
         Self::open(self.fs.crash(0))
     }
@@ -57,7 +57,7 @@ impl Node {
     }
 
     fn addr(&self) -> SocketAddr {
-        self.port.as_ref().expect("it listens").addr()
+        self.port.as_ref().expect("the node has a listener").addr()
     }
 
     fn advance(&self, seconds: u64) {
@@ -75,7 +75,7 @@ impl Node {
 
 /// Polls, and returns the number of partitions that the consumer has.
 fn owned(consumer: &mut Consumer) -> usize {
-    consumer.poll(Duration::ZERO).expect("it is a member");
+    consumer.poll(Duration::ZERO).expect("polled");
     consumer.positions().len()
 }
 
@@ -101,7 +101,7 @@ fn classic_members_continue_after_a_power_cut_and_a_restart() {
 }
 
 #[test]
-fn restored_member_that_stays_away_is_evicted_for_good() {
+fn restored_member_that_never_returns_is_evicted_durably() {
     for protocol in PROTOCOLS {
         let node = Node::start();
         let [mut stays, away] = node.pair(protocol);
@@ -121,10 +121,10 @@ fn generation_never_goes_back() {
     let node = Node::start();
     let mut first = Classic::new("sessioned");
     assert_eq!((first.join(node.addr()), first.generation), (0, 1));
-    // In the middle of the rebalance.
+    // Cut the power in the middle of the rebalance.
     let node = node.power_cut().listen();
     assert_eq!((first.join(node.addr()), first.generation), (0, 2));
-    // Becoming empty takes a generation, as in Kafka.
+    // The generation also increases when the group becomes empty, as in Kafka.
     assert_eq!(first.leave(node.addr()), 0);
     let node = node.power_cut().listen();
     let mut next = Classic::new("range");
@@ -132,7 +132,7 @@ fn generation_never_goes_back() {
 }
 
 #[test]
-fn static_member_is_replaced_without_a_rebalance_and_stays_fenced() {
+fn static_member_replacement_skips_rebalance_and_fences_old() {
     for protocol in PROTOCOLS {
         let node = Node::start();
         let fresh = || {
@@ -160,7 +160,7 @@ fn consumer_protocol_continues_a_revocation_across_power_cuts() {
 
     assert_eq!((second.heartbeat(node.addr()), first.heartbeat(node.addr()), first.assigned.len()), (0, 0, 2));
     let node = node.power_cut().listen();
-    assert_eq!((second.heartbeat(node.addr()), second.assigned.len()), (0, 0), "the first has released nothing");
+    assert_eq!((second.heartbeat(node.addr()), second.assigned.len()), (0, 0), "the first member has not released any partition");
     assert_eq!((first.acknowledge(node.addr()), first.epoch), (0, second.epoch));
     let node = node.power_cut().listen();
     assert_eq!((second.heartbeat(node.addr()), second.assigned.len()), (0, 2));
@@ -175,7 +175,7 @@ fn consumer_protocol_continues_a_revocation_across_power_cuts() {
 }
 
 #[test]
-fn in_process_consumer_waits_for_restored_members_without_a_port() {
+fn in_process_consumer_waits_for_restored_members_without_listener() {
     let node = Node::start();
     node.pair("range");
     let node = node.power_cut();
@@ -196,11 +196,11 @@ fn in_process_consumer_waits_for_restored_members_without_a_port() {
 }
 
 #[test]
-fn in_process_member_of_the_old_process_does_not_delay_the_group() {
+fn stale_in_process_member_does_not_delay_the_group() {
     let (node, mut client) = (Node::start(), Modern::new("a"));
     let mut consumer = node.consumer().unwrap();
     assert_eq!(owned(&mut consumer), 4);
-    until("both have two partitions", || {
+    until("two partitions per member", || {
         assert_eq!(client.heartbeat(node.addr()), 0);
         (owned(&mut consumer), client.assigned.len()) == (2, 2)
     });
@@ -210,7 +210,7 @@ fn in_process_member_of_the_old_process_does_not_delay_the_group() {
 }
 
 #[test]
-fn offsets_of_a_stopped_broker_can_be_reset_although_members_are_stored() {
+fn offline_offset_reset_succeeds_despite_stored_members() {
     for protocol in ["range", "sessioned"] {
         let node = Node::start();
         let [member, _] = node.pair(protocol);
@@ -225,7 +225,7 @@ fn offsets_of_a_stopped_broker_can_be_reset_although_members_are_stored() {
 }
 
 #[test]
-fn tool_on_a_stopped_broker_gets_the_partitions_of_stored_members() {
+fn offline_tool_takes_over_partitions_of_stored_members() {
     for protocol in ["range", "sessioned"] {
         let node = Node::start();
         let _members = node.pair(protocol);
@@ -256,7 +256,7 @@ fn heartbeats_write_nothing() {
 }
 
 #[test]
-fn storage_failure_is_retriable_and_spares_plain_heartbeats() {
+fn storage_failure_is_retriable_and_plain_heartbeats_succeed() {
     let (node, mut first, mut second) = (Node::start(), Modern::new("a"), Modern::new("b"));
     let at = node.addr();
     node.fs.set_capacity(0);
@@ -276,7 +276,7 @@ fn addresses(nodes: &[(Port, Broker)]) -> Vec<SocketAddr> {
 /// Sends a request to the coordinator, and retries after error codes 14 to 16, as clients do.
 fn retry(nodes: &[(Port, Broker)], mut request: impl FnMut(SocketAddr) -> i64) -> i64 {
     let (addresses, mut code) = (addresses(nodes), 0);
-    until("a coordinator responds", || {
+    until("a response from the coordinator", || {
         let at = coordinator(&addresses);
         code = if addresses.contains(&at) { request(at) } else { NOT_COORDINATOR };
         !(14..=16).contains(&code)
@@ -300,7 +300,7 @@ fn members_continue_at_the_next_coordinator() {
 }
 
 #[test]
-fn recovering_alone_evicts_the_stored_members() {
+fn forced_new_cluster_evicts_stored_members() {
     let (disk, cluster) = (Simulated::memory(), Cluster::new("a", "127.0.0.1:0").shards(1).insecure());
     let open = |cluster| {
         let node = builder_on(&disk).cluster(cluster).open().unwrap();
@@ -317,7 +317,7 @@ fn recovering_alone_evicts_the_stored_members() {
 }
 
 #[test]
-fn initial_rebalance_delay_is_extended_by_new_members_up_to_the_rebalance_timeout() {
+fn joins_extend_initial_rebalance_delay_up_to_timeout() {
     // The seconds at which members join, and at which the rebalance completes. The rebalance timeout is 8 s.
     for (joins, completes) in [(&[0][..], 3), (&[0, 2][..], 6), (&[0, 2, 5, 7][..], 8)] {
         let node = Node::open(machine());
@@ -332,7 +332,7 @@ fn initial_rebalance_delay_is_extended_by_new_members_up_to_the_rebalance_timeou
         for second in 0..completes {
             if joins.contains(&second) {
                 members.push(thread::spawn(join));
-                until("the member has joined", || describe(at).1 == members.len() as i64);
+                until("the member to join", || describe(at).1 == members.len() as i64);
             }
             assert_eq!(describe(at).0, "PreparingRebalance", "{joins:?} at {second} s");
             node.advance(1);

@@ -1,7 +1,4 @@
-//! Transactions of Kafka clients as readers in this process see them, and the timer that ends abandoned ones.
-//!
-//! The expected values follow KIP-98: a `read_committed` consumer gets no aborted record and nothing from the first
-//! record of an open transaction on, and each marker takes one offset.
+//! Transactions of Kafka clients as in-process consumers see them, and the timer that aborts abandoned transactions.
 
 use std::net::SocketAddr;
 use std::thread;
@@ -22,7 +19,7 @@ use crate::transactions::{Loader, Reader};
 const OFFSET_COMMIT: i16 = 8;
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Creates the topic `t`, opens a port, and starts a transactional producer.
+/// Creates the topic `t`, opens a listener, and starts a transactional producer.
 fn set_up(broker: &Broker, timeout: Duration) -> (Topic, Port, Loader) {
     let topic = broker.topic("t").segment_bytes(SMALL).open_or_create().expect("a topic");
     let port = broker.listen("127.0.0.1:0").expect("a port");
@@ -69,7 +66,7 @@ fn take_all(queue: &Queue) -> Vec<u32> {
 }
 
 #[test]
-fn read_committed_skips_aborted_records_and_stops_at_the_last_stable_offset() {
+fn read_committed_skips_aborted_and_stops_at_stable_offset() {
     let fs = machine();
     let broker = open_on(&fs);
     let (topic, port, mut first) = set_up(&broker, MINUTE);
@@ -102,7 +99,7 @@ fn read_committed_skips_aborted_records_and_stops_at_the_last_stable_offset() {
 }
 
 #[test]
-fn corrupt_abort_marker_does_not_let_the_next_commit_count_for_aborted_records() {
+fn corrupt_abort_marker_never_exposes_aborted_records() {
     let fs = machine();
     let broker = open_on(&fs);
     let (topic, port, mut loader) = set_up(&broker, MINUTE);
@@ -131,7 +128,7 @@ fn corrupt_abort_marker_does_not_let_the_next_commit_count_for_aborted_records()
 }
 
 #[test]
-fn waiting_reader_continues_after_compaction_removed_the_transaction_and_its_marker() {
+fn waiting_reader_continues_after_transaction_is_compacted_away() {
     let clock = Clock::manual(Timestamp(1_000_000));
     let broker = builder_on(&machine()).clock(clock.clone()).open().expect("a broker");
     let (topic, _port, mut loader) = set_up(&broker, MINUTE);
@@ -154,22 +151,22 @@ fn waiting_reader_continues_after_compaction_removed_the_transaction_and_its_mar
 }
 
 #[test]
-fn open_transaction_that_nothing_can_end_is_an_error() {
+fn open_transaction_without_coordinator_is_an_error() {
     let fs = machine();
     let broker = open_on(&fs);
     let (_topic, _port, mut loader) = set_up(&broker, MINUTE);
     transact(&mut loader, &[0], false);
     transact(&mut loader, &[2], true);
     write(&mut loader, &[4]);
-    // Without its broker a topic has no coordinator, as in a build without the feature `network`.
-    let topic = open_on(&fs.crash(0)).topic("t").open().expect("there");
+    // A topic whose broker was dropped has no coordinator, as in a build without the feature `network`.
+    let topic = open_on(&fs.crash(0)).topic("t").open().expect("exists");
     let mut reader = committed(topic.consumer(Start::Earliest));
     assert_eq!(poll_now(&mut reader), [2]);
-    assert_eq!(reader.poll(Duration::ZERO).expect_err("it would wait for ever").kind(), "unsupported");
+    assert_eq!(reader.poll(Duration::ZERO).expect_err("the transaction can never end").kind(), "unsupported");
 }
 
 #[test]
-fn queue_delivers_committed_records_only_and_wakes_at_a_commit() {
+fn queue_delivers_only_committed_records_and_wakes_on_commit() {
     let broker = Broker::in_memory().expect("a broker");
     let (topic, _port, mut loader) = set_up(&broker, MINUTE);
     let queue = broker.queue("q").topic("t").build().expect("a queue");
@@ -187,7 +184,7 @@ fn queue_delivers_committed_records_only_and_wakes_at_a_commit() {
 }
 
 #[test]
-fn timer_aborts_a_transaction_while_only_a_reader_in_the_process_waits() {
+fn timer_aborts_transaction_with_only_in_process_reader() {
     let broker = Broker::in_memory().expect("a broker");
     let (topic, port, mut loader) = set_up(&broker, Duration::from_secs(1));
     let mut reader = committed(topic.consumer(Start::Earliest));
@@ -198,7 +195,7 @@ fn timer_aborts_a_transaction_while_only_a_reader_in_the_process_waits() {
 }
 
 #[test]
-fn timer_aborts_a_transaction_after_a_restart_and_drops_its_offsets() {
+fn timer_aborts_transaction_after_restart_and_drops_offsets() {
     let (dir, clock) = (directory(), Clock::manual(Timestamp(1_000_000)));
     let open = || Broker::builder().data_dir(dir.path()).clock(clock.clone()).open().expect("a broker");
     let broker = open();
@@ -209,9 +206,9 @@ fn timer_aborts_a_transaction_after_a_restart_and_drops_its_offsets() {
     close(broker);
 
     let broker = open();
-    let end = |broker: &Broker| broker.topic("t").open().expect("there").offsets(0).expect("there").end;
+    let end = |broker: &Broker| broker.topic("t").open().expect("exists").offsets(0).expect("exists").end;
     clock.advance(MINUTE - Duration::from_millis(1));
-    assert_eq!(end(&broker), 1, "it has a millisecond left");
+    assert_eq!(end(&broker), 1, "the transaction has one millisecond left");
     clock.advance(Duration::from_millis(1));
     assert_eq!(end(&broker), 2, "the abort marker");
     assert_eq!(broker.group("g").offsets().expect("offsets"), []);
@@ -243,7 +240,7 @@ fn transactional_offset_commit_syncs_the_records_before_it() {
 }
 
 #[test]
-fn markers_and_aborted_records_are_no_lag_and_do_not_hold_back_retention() {
+fn aborted_records_neither_add_lag_nor_block_retention() {
     let (fs, clock) = (machine(), Clock::manual(Timestamp(1_000_000)));
     let broker = builder_on(&fs).clock(clock.clone()).open().expect("a broker");
     let (topic, port, mut loader) = set_up(&broker, MINUTE);
@@ -255,14 +252,14 @@ fn markers_and_aborted_records_are_no_lag_and_do_not_hold_back_retention() {
     member.poll(Duration::ZERO).expect("a poll").expect("a record").commit().expect("committed");
     transact(&mut loader, &[2, 3], false);
     let lags = |broker: &Broker| {
-        let (described, snapshot) = (broker.group("g").describe().expect("known"), broker.snapshot().expect("open"));
+        let (described, snapshot) = (broker.group("g").describe().expect("queried"), broker.snapshot().expect("open"));
         (described.lag(), snapshot.groups[0].lag(), snapshot.groups[0].oldest_unread_age().is_some())
     };
     assert_eq!((member.committed(&partition_of("t", 0)), lags(&broker)), (Some(1), (0, 0, false)));
 
     clock.advance(2 * MINUTE);
     (0..2).for_each(|_| _ = broker.housekeep().expect("a pass"));
-    assert_eq!(topic.offsets(0).expect("there"), 5..5);
+    assert_eq!(topic.offsets(0).expect("exists"), 5..5);
     transact(&mut loader, &[5], true);
     assert_eq!(lags(&broker), (1, 1, true));
     // Readers that were at the marker have missed nothing, and get no error.
@@ -275,7 +272,7 @@ fn markers_and_aborted_records_are_no_lag_and_do_not_hold_back_retention() {
     let no_member = [&[0xff; 4][..], &[0; 2], &[0xff; 8]].concat();
     let commit =
         [&name(b'g')[..], &no_member, &one, &name(b't'), &one, &[0; 4], &1_u64.to_be_bytes(), &[0; 2]].concat();
-    let mut answer = cluster::ask(port.addr(), OFFSET_COMMIT, 2, &commit).expect("an answer");
+    let mut answer = cluster::ask(port.addr(), OFFSET_COMMIT, 2, &commit).expect("a response");
     assert_eq!(answer.bytes(17)[15..], [0, 0]);
     let restarted = open_on(&fs.crash(0));
     assert_eq!(lags(&restarted), (1, 1, true));
@@ -283,7 +280,7 @@ fn markers_and_aborted_records_are_no_lag_and_do_not_hold_back_retention() {
 }
 
 #[test]
-fn read_committed_works_on_every_node_and_where_the_partition_is_remote() {
+fn read_committed_works_on_all_nodes_and_cluster_clients() {
     let nodes = cluster::open();
     let ports: Vec<SocketAddr> = nodes.iter().map(|(port, _)| port.addr()).collect();
     let topic = nodes[0].1.topic("t").create().expect("a topic");
@@ -296,7 +293,7 @@ fn read_committed_works_on_every_node_and_where_the_partition_is_remote() {
     let address = nodes[0].1.cluster().expect("a node").status().members[0].address.clone();
     let remote = Broker::connect([address]).insecure().open().expect("connected");
     let read = |broker: &Broker| {
-        until("the topic is known", || broker.topic("t").open().is_ok());
+        until("the topic", || broker.topic("t").open().is_ok());
         let mut reader = committed(broker.reader(Start::Earliest).topics(["t"]));
         assert_eq!((poll(&mut reader, PATIENCE), poll(&mut reader, Duration::from_millis(20))), (vec![2], vec![]));
         thread::spawn(move || poll(&mut reader, PATIENCE))
@@ -308,7 +305,7 @@ fn read_committed_works_on_every_node_and_where_the_partition_is_remote() {
 
 #[cfg(feature = "cli")]
 #[test]
-fn command_line_has_isolation_levels_true_lag_and_no_silent_skip() {
+fn cli_handles_isolation_levels_lag_and_deleted_offsets() {
     let dir = directory();
     let broker = open_dir(dir.path());
     let (topic, port, mut loader) = set_up(&broker, 10 * MINUTE);

@@ -1,4 +1,4 @@
-//! Logging in at a port: what a stranger gets there, and when somebody is let in.
+//! SASL authentication at a listener: the requests allowed before login, and the conditions for a successful login.
 
 use std::io::Write;
 use std::time::{Duration, Instant};
@@ -8,12 +8,12 @@ use headwater::{Broker, Port, Quota, QuotaEntity, Sasl};
 use crate::client::{API_VERSIONS, Client, METADATA, SASL_HANDSHAKE, frame, metadata_v4};
 use crate::support::PATIENCE;
 
-/// A port where alice can log in.
+/// Opens a broker with the user alice, and a listener that requires SASL.
 fn open(frame_timeout: Duration) -> (Broker, Port) {
-    let broker = Broker::in_memory().expect("it works here");
-    broker.users().add("alice", "open sesame").expect("it works here");
+    let broker = Broker::in_memory().expect("a broker");
+    broker.users().add("alice", "open sesame").expect("add the user");
     let port = broker.port().sasl(Sasl::scram().and_plain()).allow_insecure().frame_timeout(frame_timeout);
-    let port = port.listen("127.0.0.1:0").expect("it works here");
+    let port = port.listen("127.0.0.1:0").expect("a listener");
     (broker, port)
 }
 
@@ -23,7 +23,7 @@ fn is_served(client: &mut Client) -> bool {
 }
 
 #[test]
-fn a_stranger_hears_how_to_log_in_and_nothing_else() {
+fn unauthenticated_client_can_only_negotiate_login() {
     let (_broker, port) = open(PATIENCE);
     let mut stranger = Client::connect(port.addr());
     stranger.check_served();
@@ -43,7 +43,7 @@ fn a_stranger_hears_how_to_log_in_and_nothing_else() {
 }
 
 #[test]
-fn a_password_opens_the_port_and_a_wrong_one_ends_the_connection() {
+fn correct_password_authenticates_and_wrong_one_disconnects() {
     let (broker, port) = open(PATIENCE);
     let mut alice = Client::connect(port.addr());
     assert_eq!(alice.log_in("alice", "open sesame"), 0);
@@ -56,25 +56,25 @@ fn a_password_opens_the_port_and_a_wrong_one_ends_the_connection() {
     assert_eq!(port.metrics().denied, 2);
 
     broker.users().remove("alice").unwrap();
-    assert!(is_served(&mut alice), "who is in stays");
+    assert!(is_served(&mut alice), "an authenticated connection outlives its user");
     assert_eq!(Client::connect(port.addr()).log_in("alice", "open sesame"), 58);
 }
 
-/// They would all share one, and strangers could use it up.
+/// All unauthenticated clients would share one quota, so any of them could exhaust it.
 #[test]
-fn logging_in_uses_up_nobodys_quota() {
+fn requests_before_login_use_no_quota() {
     let (broker, port) = open(PATIENCE);
     broker.quotas().set(QuotaEntity::Principal(None), Quota { requests: Some(1), ..Quota::default() }).unwrap();
     let mut stranger = Client::connect(port.addr());
     for id in 0..3 {
         stranger.send(API_VERSIONS, 1, id, &[]);
         let (_, answer) = stranger.receive();
-        assert!(answer.ends_with(&[0; 4]), "it is told to be quiet: {answer:?}");
+        assert!(answer.ends_with(&[0; 4]), "the client was throttled: {answer:?}");
     }
 }
 
 #[test]
-fn long_requests_are_for_those_who_are_in() {
+fn large_requests_require_authentication() {
     let (_broker, port) = open(PATIENCE);
     let long = frame(API_VERSIONS, 0, 9, &[0; 64 << 10]);
     let mut stranger = Client::connect(port.addr());
@@ -87,24 +87,24 @@ fn long_requests_are_for_those_who_are_in() {
     assert_eq!(alice.receive().0, 9);
 }
 
-/// Each request is in time, and the login never comes.
+/// Each request arrives in time, but the client never authenticates.
 #[test]
-fn a_stranger_who_only_talks_is_shown_out_all_the_same() {
+fn client_that_never_authenticates_is_disconnected() {
     let (_broker, port) = open(Duration::from_millis(200));
     let mut stranger = Client::connect(port.addr());
     let hung = Instant::now() + PATIENCE;
     while stranger.0.write_all(&frame(API_VERSIONS, 0, 1, &[])).is_ok() {
         assert!(Instant::now() < hung, "still open");
-        // Not read to its end: the end may come at any time.
+        // Ignore the result, because the connection may close at any time.
         let _ = std::io::Read::read(&mut stranger.0, &mut [0; 4096]);
     }
     assert_eq!(port.metrics().late, 1);
 }
 
-/// The program's own client. Who reads for days has to.
+/// Tests the CLI's client, which must re-authenticate to keep consuming for days.
 #[cfg(feature = "cli")]
 #[test]
-fn a_client_whose_login_has_ended_logs_in_again_by_itself() {
+fn client_reauthenticates_after_session_expires() {
     use headwater::client::{Dial, Login, Stream};
     let broker = Broker::in_memory().unwrap();
     broker.users().add("alice", "open sesame").unwrap();
@@ -124,7 +124,7 @@ fn a_client_whose_login_has_ended_logs_in_again_by_itself() {
     };
     let hung = Instant::now() + PATIENCE;
     while is_served() {
-        assert!(Instant::now() < hung, "a login does not end");
+        assert!(Instant::now() < hung, "the session did not expire");
     }
     assert_eq!(client.topics().unwrap(), []);
 }

@@ -1,15 +1,15 @@
-//! The Kafka port over loopback, through the public API and plain sockets.
+//! Tests of the Kafka listener over loopback, through the public API and plain sockets.
 //!
-//! What fails here in the field: a client that cannot connect, one that is kept waiting by another, or a stranger who
-//! takes the whole process down. What the answers say is tested beside the handlers.
+//! They guard against a client that cannot connect, a client that is blocked by another, and untrusted input that
+//! crashes the process. The contents of responses are tested next to the handlers.
 
 #[path = "../cluster/ports.rs"]
 mod ports;
 #[path = "../crash/random.rs"]
-#[allow(dead_code, reason = "it is made for `crash`, and some of it serves here")]
+#[allow(dead_code, reason = "shared with the `crash` tests, and only partly used here")]
 mod random;
 #[path = "../it/support.rs"]
-#[allow(dead_code, reason = "it is made for `it`, and some of it serves here")]
+#[allow(dead_code, reason = "shared with the `it` tests, and only partly used here")]
 mod support;
 
 mod access;

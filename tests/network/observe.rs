@@ -1,5 +1,5 @@
-//! The port for monitoring. What fails here in the field: a scrape that ends in nothing, or a stranger who holds the
-//! broker up through a port that was to watch it.
+//! The metrics and health listener. These tests guard against empty scrapes, and against an untrusted client that
+//! blocks the broker through this listener.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -11,10 +11,10 @@ use headwater::{Broker, Record};
 use crate::client::{Client, METADATA, frame};
 use crate::support::{machine, open_on, small_topic};
 
-/// Everything that comes back for some bytes.
+/// Sends `bytes` and returns everything received until the connection closes.
 pub(crate) fn ask(address: SocketAddr, bytes: &[u8]) -> String {
     let mut client = Client::connect(address);
-    client.0.write_all(bytes).expect("the other end reads");
+    client.0.write_all(bytes).expect("write the request");
     String::from_utf8(client.until_closed()).expect("text")
 }
 
@@ -27,12 +27,12 @@ fn get_from(host: &str, address: SocketAddr, path: &str) -> String {
 }
 
 #[test]
-fn the_page_for_prometheus_has_the_topics_and_the_kafka_port() {
+fn metrics_endpoint_reports_topics_and_kafka_listener() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("orders").create().expect("a topic");
     topic.producer().expect("a producer").send_batch(&vec![Record::new("v"); 3]).expect("sent");
     let (port, monitoring) =
-        (broker.listen("127.0.0.1:0").expect("a port"), broker.observe("127.0.0.1:0").expect("one"));
+        (broker.listen("127.0.0.1:0").expect("a port"), broker.observe("127.0.0.1:0").expect("a metrics listener"));
     Client::connect(port.addr()).check_served();
 
     let answer = get(monitoring.addr(), "/metrics?name=x");
@@ -45,7 +45,7 @@ fn the_page_for_prometheus_has_the_topics_and_the_kafka_port() {
 }
 
 #[test]
-fn readiness_says_what_is_wrong_and_liveness_does_not_care() {
+fn failed_partition_affects_readiness_but_not_liveness() {
     let fs = machine();
     let broker = open_on(&fs);
     let port = broker.observe("127.0.0.1:0").expect("a port");
@@ -54,31 +54,32 @@ fn readiness_says_what_is_wrong_and_liveness_does_not_care() {
     let mut producer = topic.producer().expect("a producer");
     producer.send(Record::new("v")).expect("sent");
     fs.fail(Fault::once(FaultKind::Eio).only(OpKind::SyncData));
-    producer.send(Record::new("v")).expect_err("fenced");
+    producer.send(Record::new("v")).expect_err("the fsync fails");
     let answer = get(port.addr(), "/ready");
     assert!(answer.starts_with("HTTP/1.1 503 ") && answer.contains("\nt-0 takes nothing more"), "{answer}");
     assert!(get(port.addr(), "/health").starts_with("HTTP/1.1 200 "));
 }
 
 #[test]
-fn strangers_are_told_or_cut_off_and_the_next_is_served() {
+fn bad_http_requests_are_rejected_without_blocking_others() {
     let broker = Broker::in_memory().expect("a broker");
     let port = broker.observe("127.0.0.1:0").expect("a port");
     let hasty = broker.port().frame_timeout(Duration::from_millis(1)).observe("127.0.0.1:0").expect("a port");
     assert!(get(port.addr(), "/../etc/passwd").starts_with("HTTP/1.1 404 "));
     assert!(ask(port.addr(), b"POST /metrics HTTP/1.1\r\n\r\n").starts_with("HTTP/1.1 405 "));
     assert!(ask(port.addr(), &frame(METADATA, 1, 5, &[0; 4])).starts_with("HTTP/1.1 400 "));
-    assert_eq!(ask(hasty.addr(), b""), "", "one that says nothing");
-    assert_eq!(ask(hasty.addr(), b"GET / HTTP/1.1\r\n"), "", "one that does not end");
+    assert_eq!(ask(hasty.addr(), b""), "", "a client that sends nothing");
+    assert_eq!(ask(hasty.addr(), b"GET / HTTP/1.1\r\n"), "", "an incomplete request");
     let idle = Client::connect(port.addr());
     assert!(get(port.addr(), "/").starts_with("HTTP/1.1 200 "));
     drop(broker);
     assert_eq!(idle.until_closed(), b"");
 }
 
-/// A page on the web could have a name of its own lead here, and read this machine's topics through its visitors.
+/// Prevents DNS rebinding, in which a web page points its own host name at loopback to read the metrics through a
+/// browser.
 #[test]
-fn on_this_machine_monitoring_is_not_answered_by_a_strangers_name() {
+fn loopback_metrics_listener_rejects_unknown_host_header() {
     let broker = Broker::in_memory().expect("a broker");
     let port = broker.observe("127.0.0.1:0").expect("a port");
     let local = port.addr();
@@ -92,6 +93,6 @@ fn on_this_machine_monitoring_is_not_answered_by_a_strangers_name() {
     assert!(get_from("metrics.example", named.addr(), "/metrics").starts_with("HTTP/1.1 200 "));
     assert!(
         get_from("broker.internal", open_here, "/metrics").starts_with("HTTP/1.1 200 "),
-        "others have names for it"
+        "a non-loopback listener must accept any host name"
     );
 }

@@ -1,4 +1,4 @@
-//! A port's life: opened in no time, several at once, and ended with its broker or before.
+//! The lifecycle of a listener: opening one or several, and closing it before or together with its broker.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ fn contains(bytes: &[u8], part: &[u8]) -> bool {
 }
 
 #[test]
-fn brokers_and_their_ports_stand_side_by_side() {
+fn multiple_brokers_and_listeners_are_independent() {
     let brokers: Vec<_> = (0..4).map(|_| Broker::in_memory().unwrap()).collect();
     let ports: Vec<_> =
         brokers.iter().flat_map(|broker| [(); 2].map(|()| broker.listen("127.0.0.1:0").unwrap())).collect();
@@ -37,7 +37,7 @@ fn brokers_and_their_ports_stand_side_by_side() {
 }
 
 #[test]
-fn requests_that_come_all_at_once_or_byte_by_byte_are_answered_in_their_order() {
+fn pipelined_and_fragmented_requests_get_ordered_responses() {
     let broker = Broker::in_memory().unwrap();
     let port = broker.listen("127.0.0.1:0").unwrap();
     let mut client = Client::connect(port.addr());
@@ -51,7 +51,7 @@ fn requests_that_come_all_at_once_or_byte_by_byte_are_answered_in_their_order() 
 }
 
 #[test]
-fn a_topic_is_made_on_demand_only_where_broker_and_client_both_want_it() {
+fn topic_auto_creation_needs_both_broker_and_client() {
     let ask = |broker: &Broker, may_create| {
         let port = broker.listen("127.0.0.1:0").unwrap();
         let mut client = Client::connect(port.addr());
@@ -66,7 +66,7 @@ fn a_topic_is_made_on_demand_only_where_broker_and_client_both_want_it() {
 }
 
 #[test]
-fn closing_a_port_answers_what_is_under_way_and_frees_the_address() {
+fn listener_close_finishes_requests_and_frees_address() {
     let machine = Simulated::memory();
     let broker = on_demand(&machine);
     let port = broker.listen("127.0.0.1:0").unwrap();
@@ -88,19 +88,19 @@ fn closing_a_port_answers_what_is_under_way_and_frees_the_address() {
 }
 
 #[test]
-fn a_fetch_that_waits_for_news_has_its_answer_before_the_port_is_closed() {
+fn waiting_fetch_gets_response_before_listener_closes() {
     let broker = Broker::in_memory().unwrap();
     broker.topic("orders").create().unwrap();
     let port = broker.listen("127.0.0.1:0").unwrap();
     let mut client = Client::connect(port.addr());
     client.send(FETCH, 4, 9, &fetch_v4("orders", 0, Duration::from_millis(300)));
-    until("the request has come", || port.metrics().requests == 1);
+    until("the request to arrive", || port.metrics().requests == 1);
     port.close(PATIENCE).unwrap();
     assert_eq!(client.receive().0, 9);
 }
 
 #[test]
-fn closing_a_port_cuts_off_who_takes_too_long() {
+fn listener_close_times_out_on_blocked_request() {
     let machine = Simulated::memory();
     let broker = on_demand(&machine);
     let port = broker.port().frame_timeout(PATIENCE).listen("127.0.0.1:0").unwrap();
@@ -114,7 +114,7 @@ fn closing_a_port_cuts_off_who_takes_too_long() {
 }
 
 #[test]
-fn a_dropped_port_lets_nobody_in_and_its_broker_goes_on() {
+fn dropped_listener_closes_connections_but_not_broker() {
     let broker = Broker::in_memory().unwrap();
     let port = broker.listen("127.0.0.1:0").unwrap();
     let mut client = Client::connect(port.addr());
@@ -125,8 +125,8 @@ fn a_dropped_port_lets_nobody_in_and_its_broker_goes_on() {
 }
 
 #[test]
-fn a_closed_broker_has_closed_its_ports_and_left_their_addresses() {
-    // In memory nothing else takes time.
+fn broker_close_closes_listeners_and_frees_addresses() {
+    // An in-memory broker closes quickly, so a late release of the address would be noticed.
     let mut broker = Broker::in_memory().unwrap();
     let mut port = broker.listen("127.0.0.1:0").unwrap();
     for _ in 0..50 {
@@ -142,7 +142,7 @@ fn a_closed_broker_has_closed_its_ports_and_left_their_addresses() {
 }
 
 #[test]
-fn a_broker_is_dropped_without_waiting_for_requests() {
+fn broker_drop_does_not_wait_for_requests() {
     let machine = Simulated::memory();
     let broker = on_demand(&machine);
     let port = broker.listen("127.0.0.1:0").unwrap();
@@ -156,35 +156,35 @@ fn a_broker_is_dropped_without_waiting_for_requests() {
 }
 
 #[test]
-fn a_dropped_broker_ends_its_ports_and_gives_its_directory_back() {
+fn broker_drop_stops_listeners_and_unlocks_directory() {
     let dir = tempfile::tempdir().unwrap();
     let broker = Broker::open(dir.path()).unwrap();
     let port = broker.listen("127.0.0.1:0").unwrap();
     let mut client = Client::connect(port.addr());
     client.check_served();
     drop(broker);
-    // Though the port and its client are still there.
+    // The directory is unlocked although the listener and its client still exist.
     Broker::open(dir.path()).unwrap();
     assert!(client.until_closed().is_empty());
     assert_eq!(port.metrics().accepted, 1);
 }
 
 #[test]
-fn a_directory_is_free_when_its_broker_is_dropped_though_clients_wait_for_news() {
+fn broker_drop_unlocks_directory_despite_waiting_fetches() {
     let dir = tempfile::tempdir().unwrap();
     Broker::open(dir.path()).unwrap().topic("orders").create().unwrap();
     for _ in 0..20 {
-        let broker = Broker::open(dir.path()).expect("the one before has let go of it");
+        let broker = Broker::open(dir.path()).expect("the previous broker has released the directory");
         let port = broker.listen("127.0.0.1:0").unwrap();
         let mut clients = [(); 8].map(|()| Client::connect(port.addr()));
         clients.iter_mut().for_each(|client| client.send(FETCH, 4, 9, &fetch_v4("orders", 0, PATIENCE)));
-        until("the requests have come", || port.metrics().requests == 8);
+        until("the requests to arrive", || port.metrics().requests == 8);
         drop(broker);
     }
 }
 
 #[test]
-fn only_this_machine_reaches_a_port_unless_it_was_allowed() {
+fn non_loopback_listener_requires_allow_insecure() {
     let broker = Broker::in_memory().unwrap();
     for address in ["0.0.0.0:0", "[::]:0"] {
         let refusal = broker.listen(address).unwrap_err();
@@ -194,7 +194,7 @@ fn only_this_machine_reaches_a_port_unless_it_was_allowed() {
     let reached = SocketAddr::from(([127, 0, 0, 1], port.addr().port()));
     let mut client = Client::connect(reached);
     client.send(METADATA, 1, 0, &0_i32.to_be_bytes());
-    // Clients are told to come back the way they came, not to 0.0.0.0.
+    // The broker advertises the address that the client connected to, not 0.0.0.0.
     assert!(contains(&client.receive().1, b"\0\x09127.0.0.1"));
 
     let port = broker.port().advertised("broker.example", 19_092).listen("127.0.0.1:0").unwrap();

@@ -1,5 +1,7 @@
-//! A broker with TLS, logins and ACLs that is set up and used with the program alone. What fails here in the field:
-//! somebody who gets in, or somebody who does not and is not told why.
+//! A broker with TLS, SASL and ACLs that is set up and used through the CLI alone.
+//!
+//! These tests guard against a client that gets access without permission, and against a rejected client that gets no
+//! explanation.
 
 use crate::cli::run;
 use crate::daemon::Daemon;
@@ -7,7 +9,7 @@ use crate::observe::ask;
 use crate::support::directory;
 use crate::tls::{Authority, VALID};
 
-/// Certificates and passwords, in files.
+/// A temporary directory with certificate, key and password files.
 struct Files(tempfile::TempDir);
 
 impl Files {
@@ -25,16 +27,16 @@ impl Files {
             ("admin.pw", "correct horse battery staple\n"),
             ("billing.pw", "open sesame"),
         ] {
-            std::fs::write(files.0.path().join(name), text).expect("it works here");
+            std::fs::write(files.0.path().join(name), text).expect("write the file");
         }
         files
     }
 
     fn path(&self, name: &str) -> String {
-        self.0.path().join(name).to_str().expect("it works here").into()
+        self.0.path().join(name).to_str().expect("a UTF-8 path").into()
     }
 
-    /// Options with the files that they name.
+    /// Splits `words` into arguments, and expands the names of certificate, key and password files to full paths.
     fn named(&self, words: &str) -> Vec<String> {
         let is_file = |word: &str| [".pem", ".key", ".pw"].iter().any(|end| word.ends_with(end));
         let path = |word: &str| if is_file(word) { self.path(word) } else { word.into() };
@@ -46,7 +48,7 @@ impl Files {
         run(&[&words.iter().map(String::as_str).collect::<Vec<_>>()[..], target].concat())
     }
 
-    /// A daemon, and where it is.
+    /// Starts a daemon, and returns it with its address.
     fn serve(&self, words: &str) -> (Daemon, String) {
         let (words, dir) = (self.named(words), self.path("data"));
         let mut arguments = vec!["serve", "--dir", &dir, "--listen"];
@@ -61,7 +63,7 @@ const ADMIN: &str = "--tls-ca ours.pem --user admin --password-file admin.pw";
 const BILLING: &str = "--tls-ca ours.pem --user billing --password-file billing.pw";
 
 #[test]
-fn a_secured_broker_is_set_up_and_used_with_the_program_alone() {
+fn secured_broker_is_set_up_and_used_through_cli() {
     let files = Files::new();
     let dir = ["--dir", &files.path("data")];
     for user in ["admin", "billing"] {
@@ -73,7 +75,7 @@ fn a_secured_broker_is_set_up_and_used_with_the_program_alone() {
     let ask = |words: &str| files.run(words, &["--broker", &address]);
     assert_eq!(ask(&format!("topics create orders {ADMIN}")).0, 0);
     assert_eq!(ask(&format!("produce orders paid {ADMIN} --mechanism scram-sha-512")).1, "orders-0 at offset 0\n");
-    assert_ne!(ask(&format!("consume orders {BILLING}")).0, 0, "nobody has allowed it");
+    assert_ne!(ask(&format!("consume orders {BILLING}")).0, 0, "no ACL allows the read yet");
     assert_eq!(ask(&format!("acls add --allow billing --operation read --topic orders {ADMIN}")).0, 0);
     assert_eq!(ask(&format!("consume orders {BILLING}")), (0, "paid\n".into(), String::new()));
     let (code, _, told) = ask(&format!("acls list {BILLING}"));
@@ -89,18 +91,18 @@ fn a_secured_broker_is_set_up_and_used_with_the_program_alone() {
         ("--user admin --password-file admin.pw --mechanism plain", 2, "--tls"),
     ] {
         let (code, _, told) = ask(&format!("topics list {words}"));
-        assert!(code == expected && told.contains(way_out), "{words:?} ended with {code}: {told}");
+        assert!(code == expected && told.contains(way_out), "{words:?} exited with {code}: {told}");
     }
 }
 
 #[test]
-fn a_listener_that_wants_certificates_says_so_and_another_one_has_its_own_ways() {
+fn cli_explains_client_certificate_and_protocol_mismatches() {
     let files = Files::new();
     let tls = "--tls-cert broker.pem --tls-key broker.key --tls-client-ca ours.pem";
     let own = "topics list --tls-ca ours.pem --tls-cert billing.pem --tls-key billing.key";
     let refused = |address: &str, words: &str, expected: i32, way_out: &str| {
         let (code, _, told) = files.run(words, &["--broker", address]);
-        assert!(code == expected && told.contains(way_out), "{words:?} ended with {code}: {told}");
+        assert!(code == expected && told.contains(way_out), "{words:?} exited with {code}: {told}");
     };
     let (daemon, address) = files.serve(&format!("127.0.0.1:0 {tls}"));
     assert_eq!(files.run(own, &["--broker", &address]).0, 0);
@@ -112,15 +114,15 @@ fn a_listener_that_wants_certificates_says_so_and_another_one_has_its_own_ways()
     refused(&address, own, 6, "leave out --tls");
     refused(&address, "topics list --user admin --password-file admin.pw", 6, "leave out --user");
     let (code, listed, _) = files.run("acls list --json", &["--broker", &address]);
-    assert_eq!((code, &*listed), (0, ""), "there are none");
+    assert_eq!((code, &*listed), (0, ""), "there must be no ACLs");
     refused(&address, "topics list --tls-ca nofile.pem", 3, "nofile.pem");
     refused(&address, "acls add --allow a --operation read --topic t", 1, "--dir DIR");
 }
 
-/// 0.0.0.0 is no address to go to, and is not this machine alone.
+/// 0.0.0.0 is not an address that a client can connect to, and does not count as loopback.
 #[test]
 #[cfg(unix)]
-fn a_broker_that_listens_everywhere_says_where_to_go_and_gets_no_password_that_others_could_hear() {
+fn wildcard_listener_prints_usable_url_and_protects_passwords() {
     let files = Files::new();
     let dir = files.path("data");
     let mut arguments = vec!["serve", "--dir", &dir, "--listen", "0.0.0.0:0", "--allow-insecure"];
@@ -141,7 +143,7 @@ fn a_broker_that_listens_everywhere_says_where_to_go_and_gets_no_password_that_o
 }
 
 #[test]
-fn the_live_page_has_logins_if_a_listener_has_whichever_way_that_is_said() {
+fn dashboard_requires_login_if_a_listener_uses_sasl() {
     let files = Files::new();
     let dir = files.path("data");
     for (listener, status) in [("SASL_PLAINTEXT://127.0.0.1:0", "401"), ("PLAINTEXT://127.0.0.1:0", "200")] {

@@ -1,8 +1,8 @@
-//! Each kind of hostile input, at a process that may take little memory, while somebody else produces and fetches there.
+//! Every kind of hostile input, sent to a server with little memory while a well-behaved client produces and fetches.
 //!
-//! What fails here in the field: one stranger's bytes take the process down, or all of its time. The process is this
-//! test program again, as a server; so what it must not take is refused by the system. What the strangers hear is in
-//! `hostile` and beside the handlers. SECURITY.md says the same in words.
+//! The test guards against one client crashing the process or using all of its time. The server is this test binary in
+//! a child process, so the OS enforces the memory limit. The responses to hostile input are tested in `hostile` and
+//! next to the handlers. SECURITY.md describes the same guarantees.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -21,16 +21,17 @@ use crate::client::{
 };
 use crate::support::until;
 
-/// What the process may have, in KiB, besides mapped files: a tenth of what the strangers ask for at once.
+/// Data limit of the server process in KiB, excluding mapped files. The hostile clients request ten times as much at
+/// once.
 const MEMORY: u32 = 512 << 10;
-/// What its clients may have of it together, in bytes.
+/// The server's `request_memory` limit for all clients together, in bytes.
 const CLIENTS_MEMORY: usize = 64 << 20;
-/// Says that this process is the one under siege.
+/// Environment variable that marks the child process as the server.
 const ROLE: &str = "HEADWATER_TEST_BESIEGED";
 
 #[test]
-#[ignore = "a part of the test below, in a process of its own"]
-fn the_besieged() {
+#[ignore = "runs as the server process of the test below"]
+fn server_process() {
     if std::env::var_os(ROLE).is_none() {
         return;
     }
@@ -45,18 +46,18 @@ fn the_besieged() {
     };
     let ports = [open(None), open(Some(Sasl::scram().and_plain()))];
     println!("\nlistening {} {}", ports[0].addr(), ports[1].addr());
-    // Until the other side has gone.
+    // Run until the parent closes stdin.
     let _ = std::io::stdin().read_to_end(&mut Vec::new());
     assert_eq!(ports[0].metrics().panics + ports[1].metrics().panics, 0);
 }
 
 struct Besieged {
     process: Child,
-    /// Held: it ends where it cannot say how its test goes.
+    /// The server's stdout. It must stay open, or the server would fail when it prints its test result.
     _says: BufReader<ChildStdout>,
-    /// Where everybody may do everything.
+    /// Address of the listener without authentication.
     open: SocketAddr,
-    /// Where one has to log in.
+    /// Address of the listener that requires SASL.
     closed: SocketAddr,
 }
 
@@ -65,22 +66,22 @@ impl Besieged {
         let mut command = Command::new("sh");
         command
             .args(["-c", &format!("ulimit -d {MEMORY} && exec \"$0\" \"$@\"")])
-            .arg(std::env::current_exe().expect("it works here"));
-        command.args(["siege::the_besieged", "--exact", "--ignored", "--nocapture"]).env(ROLE, "1");
-        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("there is a shell");
-        let mut says = BufReader::new(process.stdout.take().expect("it is piped"));
+            .arg(std::env::current_exe().expect("the path of this test binary"));
+        command.args(["siege::server_process", "--exact", "--ignored", "--nocapture"]).env(ROLE, "1");
+        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("spawn a shell");
+        let mut says = BufReader::new(process.stdout.take().expect("a pipe"));
         let addresses = says.by_ref().lines().map_while(Result::ok).find_map(|line| {
             let (open, closed) = line.strip_prefix("listening ")?.split_once(' ')?;
             Some((open.parse().ok()?, closed.parse().ok()?))
         });
-        let (open, closed) = addresses.expect("it listens");
+        let (open, closed) = addresses.expect("the server prints its addresses");
         Self { process, _says: says, open, closed }
     }
 
-    /// Ends in order, if it can.
+    /// Stops the server and asserts that it exits successfully.
     fn end(mut self) {
         drop(self.process.stdin.take());
-        assert!(self.process.wait().expect("it ends").success());
+        assert!(self.process.wait().expect("wait for the server").success());
     }
 }
 
@@ -91,7 +92,7 @@ impl Drop for Besieged {
     }
 }
 
-/// Somebody who produces and fetches all the time, and counts.
+/// A well-behaved client that produces and fetches in a loop, and counts its rounds.
 struct Victim {
     rounds: Arc<AtomicU64>,
     is_done: Arc<AtomicBool>,
@@ -104,7 +105,7 @@ impl Victim {
         let (count, end) = (Arc::clone(&rounds), Arc::clone(&is_done));
         let thread = thread::spawn(move || {
             let mut client = Client::connect(address);
-            // Without a producer's number, so that each is a new one.
+            // Clear the producer ID, so that no batch counts as a duplicate.
             let mut records = batch(RECORD, 0);
             records[43..57].fill(0xff);
             let crc = crc(&records[21..]);
@@ -120,26 +121,27 @@ impl Victim {
         Self { rounds, is_done, thread }
     }
 
-    /// Waits until it has come further, whatever else is going on.
+    /// Waits until the client has completed more than ten further rounds. Panics if it has lost its connection.
     #[track_caller]
     fn goes_on(&self, during: &str) {
         let before = self.rounds.load(Ordering::Relaxed);
         until(during, || self.thread.is_finished() || self.rounds.load(Ordering::Relaxed) > before + 10);
-        assert!(!self.thread.is_finished(), "the victim has lost its connection: {during}");
+        assert!(!self.thread.is_finished(), "the well-behaved client lost its connection during: {during}");
     }
 }
 
-/// The code of a topic's partition 0 in an answer: it stands behind the name, a count and a number.
+/// Returns the error code of a topic's first partition in a response. It follows the name, a count and the partition
+/// index.
 fn code_of(answer: &[u8], topic: &str) -> i16 {
-    let at = answer.windows(topic.len()).position(|part| part == topic.as_bytes()).expect("the topic is there");
+    let at = answer.windows(topic.len()).position(|part| part == topic.as_bytes()).expect("the topic is in the response");
     i16::from_be_bytes(answer[at + topic.len() + 8..][..2].try_into().expect("two bytes"))
 }
 
-/// Sends these bytes over so many connections, which stay open. Some may be shut already while it does.
+/// Sends `bytes` on each of `size` new connections and returns them. The server may close some of them meanwhile.
 fn crowd(address: SocketAddr, size: usize, bytes: &[u8]) -> Vec<TcpStream> {
     let join = |_| {
         let mut stranger = Client::connect(address).0;
-        stranger.set_write_timeout(Some(Duration::from_millis(50))).expect("it works here");
+        stranger.set_write_timeout(Some(Duration::from_millis(50))).expect("the timeout is not zero");
         let _ = stranger.write_all(bytes);
         stranger
     };
@@ -148,37 +150,37 @@ fn crowd(address: SocketAddr, size: usize, bytes: &[u8]) -> Vec<TcpStream> {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn whatever_strangers_send_the_process_stays_small_and_its_other_clients_go_on() {
+fn hostile_input_neither_exhausts_memory_nor_starves_clients() {
     let besieged = Besieged::start();
     let victim = Victim::start(besieged.open);
     let (open, closed) = (besieged.open, besieged.closed);
-    victim.goes_on("nobody disturbs it");
+    victim.goes_on("no hostile input");
 
     let strange_lengths = [i32::MIN, -1, 0, i32::MAX, i32::from_be_bytes(*b"GET "), 0x1603_0100];
     let strangers =
         strange_lengths.map(i32::to_be_bytes).map(|bytes| [crowd(open, 20, &bytes), crowd(closed, 20, &bytes)]);
-    victim.goes_on("lengths that are none");
+    victim.goes_on("invalid frame lengths");
     drop(strangers);
 
     // Together they announce 6 GB, and send 100 MB.
     let long = [&(60_i32 << 20).to_be_bytes()[..], &vec![0; 1 << 20]].concat();
     let strangers = crowd(open, 100, &long);
-    victim.goes_on("long requests that do not end");
+    victim.goes_on("incomplete large requests");
     drop(strangers);
 
     for (key, version) in [(PRODUCE, 3), (FETCH, 4), (METADATA, 4), (METADATA, 13), (19, 7), (11, 9), (8, 8), (36, 2)] {
         let lies = [&[0x7f; 64][..], &[0xff; 64], &[0xfe; 2000], &[0; 2000]].map(|body| frame(key, version, 1, body));
         let strangers = lies.map(|lie| [crowd(open, 5, &lie), crowd(closed, 5, &lie)]);
-        victim.goes_on("counts, lengths and texts that lie");
+        victim.goes_on("false counts, lengths and strings");
         drop(strangers);
     }
 
-    // Zeros that come to a thousandth: as much as all clients may have, a hundred times at once.
+    // A compression bomb: zeros that expand to the whole memory limit, sent on a hundred connections at once.
     let mut bomb = GzEncoder::new(Vec::new(), Compression::fast());
     (0..CLIENTS_MEMORY >> 20).for_each(|_| bomb.write_all(&[0; 1 << 20]).unwrap());
     let bomb = batch(&bomb.finish().unwrap(), 1);
     let strangers = crowd(open, 100, &frame(PRODUCE, 3, 1, &produce_v3("strangers", 1, &bomb)));
-    victim.goes_on("records that inflate");
+    victim.goes_on("compression bombs");
     drop(strangers);
 
     let good = batch(RECORD, 0);
@@ -187,7 +189,8 @@ fn whatever_strangers_send_the_process_stays_small_and_its_other_clients_go_on()
         stranger.send(PRODUCE, 3, 1, &produce_v3("strangers", 1, records));
         code_of(&stranger.receive().1, "strangers")
     };
-    // Everything from the magic on, with and without a checksum that fits: whatever lies is refused or is no lie.
+    // Corrupt each byte from the magic onwards. With a wrong checksum the batch must be rejected. With a matching
+    // checksum it may be valid, and only has to get a response.
     for at in 16..good.len() {
         let mut lying = good.clone();
         lying[at] ^= 0x55;
@@ -196,27 +199,27 @@ fn whatever_strangers_send_the_process_stays_small_and_its_other_clients_go_on()
         lying[17..21].copy_from_slice(&crc.to_be_bytes());
         code(&lying);
     }
-    victim.goes_on("batches that lie");
+    victim.goes_on("corrupt batches");
 
     let half = &frame(METADATA, 4, 1, &metadata_v4(&["victims"], false))[..9];
     let mut strangers = crowd(open, 200, half);
     strangers.extend(crowd(closed, 200, half));
-    victim.goes_on("requests that stop half way");
-    // Beyond what one address may have.
+    victim.goes_on("requests that stop halfway");
+    // Exceed the connection limit per address.
     strangers.extend(crowd(open, 600, b""));
-    victim.goes_on("more connections than there may be");
+    victim.goes_on("too many connections");
     drop(strangers);
 
-    until("there is room again", || Client::connect(open).0.write_all(half).is_ok());
+    until("a free connection slot", || Client::connect(open).0.write_all(half).is_ok());
     let many = frame(API_VERSIONS, 0, 1, &[]).repeat(20_000);
     let strangers = crowd(open, 50, &many);
-    victim.goes_on("answers that nobody reads");
+    victim.goes_on("unread responses");
     drop(strangers);
 
     let names = ["../../etc/passwd", "..", "a/b", "\u{1b}[2J", "a\nb", "__users", &"x".repeat(30_000)];
     let asked = frame(METADATA, 4, 1, &metadata_v4(&names, true));
     let strangers = crowd(open, 20, &asked);
-    victim.goes_on("names that are paths, and worse");
+    victim.goes_on("invalid topic names");
     drop(strangers);
 
     let mut replica = fetch_v4("victims", 0, Duration::ZERO);
@@ -225,17 +228,17 @@ fn whatever_strangers_send_the_process_stays_small_and_its_other_clients_go_on()
     stranger.send(FETCH, 4, 1, &replica);
     assert_eq!(code_of(&stranger.receive().1, "victims"), 31, "CLUSTER_AUTHORIZATION_FAILED");
 
-    // Each costs thousands of rounds of a hash.
+    // Each guess costs the server thousands of hash iterations.
     let handshake = frame(SASL_HANDSHAKE, 1, 1, b"\0\x05PLAIN");
     let guess = frame(36, 0, 2, b"\0\0\0\x0e\0alice\0hunter2");
     let strangers = crowd(closed, 300, &[handshake, guess].concat());
-    victim.goes_on("passwords that are tried");
+    victim.goes_on("password guessing");
     drop(strangers);
 
     victim.is_done.store(true, Ordering::Relaxed);
-    until("the victim is done", || victim.thread.is_finished());
-    victim.thread.join().expect("it was answered all the time");
-    // Nobody waits for it any more.
+    until("the well-behaved client to finish", || victim.thread.is_finished());
+    victim.thread.join().expect("every request got a response");
+    // The connection is no longer needed.
     let _ = stranger.0.shutdown(Shutdown::Both);
     besieged.end();
 }

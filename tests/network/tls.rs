@@ -1,4 +1,4 @@
-//! A port that speaks TLS: to those who do, and who show what they have to.
+//! A TLS listener: it serves only clients that use TLS and present the required certificate.
 
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
@@ -14,7 +14,7 @@ use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, Stream
 use crate::client::{Client, METADATA, metadata_v4};
 use crate::support::{PATIENCE, directory};
 
-/// Signs certificates for those whom it knows.
+/// A certificate authority for tests.
 pub(crate) struct Authority {
     issuer: Issuer<'static, KeyPair>,
     pub(crate) certificate: String,
@@ -30,70 +30,70 @@ impl Authority {
     pub(crate) fn new() -> Self {
         let mut params = CertificateParams::default();
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-        let key = KeyPair::generate().expect("it works here");
-        let certificate = params.self_signed(&key).expect("it works here").pem();
+        let key = KeyPair::generate().expect("generate a key");
+        let certificate = params.self_signed(&key).expect("self-sign the certificate").pem();
         Self { issuer: Issuer::new(params, key), certificate }
     }
 
     pub(crate) fn sign(&self, name: &str, years: std::ops::Range<i32>) -> Signed {
-        let mut params = CertificateParams::new(["127.0.0.1".into()]).expect("it works here");
+        let mut params = CertificateParams::new(["127.0.0.1".into()]).expect("valid parameters");
         params.distinguished_name.push(DnType::CommonName, name);
         params.not_before = rcgen::date_time_ymd(years.start, 1, 1);
         params.not_after = rcgen::date_time_ymd(years.end, 1, 1);
-        let key = KeyPair::generate().expect("it works here");
+        let key = KeyPair::generate().expect("generate a key");
         Signed {
-            certificate: params.signed_by(&key, &self.issuer).expect("it works here").pem(),
+            certificate: params.signed_by(&key, &self.issuer).expect("sign the certificate").pem(),
             key: key.serialize_pem(),
         }
     }
 }
 
-/// A time in which the tests are run.
+/// A range of years that includes the time at which the tests run.
 pub(crate) const VALID: std::ops::Range<i32> = 2020..2200;
 
 type Secure = Client<StreamOwned<ClientConnection, TcpStream>>;
 
-/// A client that believes an authority, and shows a certificate if it has one.
+/// Connects a client that trusts `authority`, and presents the certificate `own` if there is one.
 fn connect(address: SocketAddr, authority: &Authority, own: Option<&Signed>) -> Secure {
     let mut roots = RootCertStore::empty();
     roots
-        .add(CertificateDer::from_pem_slice(authority.certificate.as_bytes()).expect("it works here"))
-        .expect("it works here");
-    #[expect(deprecated, reason = "as in the crate: the other provider takes minutes to compile")]
+        .add(CertificateDer::from_pem_slice(authority.certificate.as_bytes()).expect("valid PEM"))
+        .expect("add the root certificate");
+    #[expect(deprecated, reason = "the crate also uses ring, because the other provider takes minutes to compile")]
     let provider = ring::default_provider();
     let config = ClientConfig::builder_with_provider(Arc::new(provider)).with_safe_default_protocol_versions();
-    let config = config.expect("it works here").with_root_certificates(roots);
+    let config = config.expect("supported protocol versions").with_root_certificates(roots);
     let config = match own {
         None => config.with_no_client_auth(),
         Some(own) => {
-            let chain = vec![CertificateDer::from_pem_slice(own.certificate.as_bytes()).expect("it works here")];
+            let chain = vec![CertificateDer::from_pem_slice(own.certificate.as_bytes()).expect("valid PEM")];
             config
-                .with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(own.key.as_bytes()).expect("it works here"))
-                .expect("it works here")
+                .with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(own.key.as_bytes()).expect("valid PEM"))
+                .expect("a valid client certificate")
         }
     };
-    let connection = ClientConnection::new(Arc::new(config), address.ip().into()).expect("it works here");
+    let connection = ClientConnection::new(Arc::new(config), address.ip().into()).expect("a TLS connection");
     Client(StreamOwned::new(connection, Client::connect(address).0))
 }
 
-/// Whether a client is answered; the first thing that it asks tells.
+/// Returns whether the client's first request gets a response.
 fn is_served(mut client: Secure) -> bool {
     let asked = client.0.write_all(&crate::client::frame(METADATA, 4, 5, &metadata_v4(&[], false)));
     asked.is_ok() && std::io::Read::read(&mut client.0, &mut [0; 4]).is_ok_and(|read| read > 0)
 }
 
 fn tls(signed: &Signed, authority: &Authority) -> Tls {
-    Tls::pem_bytes(&signed.certificate, &signed.key, &authority.certificate).expect("it works here")
+    Tls::pem_bytes(&signed.certificate, &signed.key, &authority.certificate).expect("valid PEM")
 }
 
 #[test]
-fn long_answers_come_through_tls_whole_and_a_login_works_above_it() {
+fn sasl_and_large_responses_work_over_tls() {
     let ours = Authority::new();
     let broker = Broker::in_memory().unwrap();
     broker.topic("wide").partitions(3000).segment_bytes(64 << 10).create().unwrap();
     broker.users().add("alice", "open sesame").unwrap();
     let port = broker.port().tls(tls(&ours.sign("node", VALID), &ours)).sasl(Sasl::scram().and_plain());
-    // Nothing to be allowed: who comes has to prove who they are, and nobody listens.
+    // `allow_insecure` is not needed, because the listener has both TLS and authentication.
     let port = port.listen("0.0.0.0:0").unwrap();
     let address = SocketAddr::from(([127, 0, 0, 1], port.addr().port()));
     let mut alice = connect(address, &ours, None);
@@ -106,7 +106,7 @@ fn long_answers_come_through_tls_whole_and_a_login_works_above_it() {
 }
 
 #[test]
-fn who_speaks_no_tls_is_shown_out_and_holds_nobody_up() {
+fn non_tls_clients_are_disconnected_without_blocking_others() {
     let ours = Authority::new();
     let broker = Broker::in_memory().unwrap();
     let port = broker.port().tls(tls(&ours.sign("node", VALID), &ours)).listen("127.0.0.1:0").unwrap();
@@ -119,17 +119,17 @@ fn who_speaks_no_tls_is_shown_out_and_holds_nobody_up() {
         let mut slow = Client::connect(port.addr());
         slow.0.write_all(hello).unwrap();
         let mut stranger = Client::connect(port.addr());
-        // It may be gone before it has said all that.
+        // The broker may close the connection before all bytes are written.
         let _ = stranger.0.write_all(bytes);
         stranger.until_closed();
-        crate::support::until("it is counted", || port.metrics().denied >= count);
+        crate::support::until("the rejection to be counted", || port.metrics().denied >= count);
         friend.check_served();
     }
     assert_eq!(port.metrics().requests, 5);
 }
 
 #[test]
-fn a_port_that_wants_certificates_takes_good_ones_of_its_authority() {
+fn client_auth_accepts_only_valid_trusted_certificates() {
     let (ours, theirs) = (Authority::new(), Authority::new());
     let broker = Broker::in_memory().unwrap();
     let node = ours.sign("node", VALID);
@@ -138,17 +138,17 @@ fn a_port_that_wants_certificates_takes_good_ones_of_its_authority() {
         let served = |own: Option<&Signed>| is_served(connect(port.addr(), &ours, own));
         assert!(served(Some(&ours.sign("billing", VALID))));
         assert_eq!(served(None), without, "{client_auth:?}");
-        assert!(!served(Some(&ours.sign("billing", 2020..2021))), "it has expired");
-        assert!(!served(Some(&ours.sign("billing", 2199..2200))), "it is not valid yet");
-        assert!(!served(Some(&theirs.sign("billing", VALID))), "somebody else has signed it");
-        assert!(!is_served(connect(port.addr(), &theirs, None)), "the client does not believe us");
+        assert!(!served(Some(&ours.sign("billing", 2020..2021))), "the certificate has expired");
+        assert!(!served(Some(&ours.sign("billing", 2199..2200))), "the certificate is not valid yet");
+        assert!(!served(Some(&theirs.sign("billing", VALID))), "another authority signed the certificate");
+        assert!(!is_served(connect(port.addr(), &theirs, None)), "the client does not trust the broker's authority");
     }
     let refusal = broker.port().client_auth(ClientAuth::Required).listen("127.0.0.1:0").unwrap_err();
     assert!(refusal.to_string().contains("without `tls`"), "{refusal}");
 }
 
 #[test]
-fn a_renewed_certificate_is_shown_to_those_who_come_from_then_on() {
+fn reloaded_certificate_applies_to_new_connections() {
     let (old, new) = (Authority::new(), Authority::new());
     let dir = directory();
     let paths = ["node.pem", "node.key", "authorities.pem"].map(|name| dir.path().join(name));
@@ -174,7 +174,7 @@ fn a_renewed_certificate_is_shown_to_those_who_come_from_then_on() {
 
 #[test]
 #[cfg(feature = "dashboard")]
-fn the_live_page_asks_who_comes_from_elsewhere_and_shows_what_they_may_see() {
+fn remote_dashboard_requires_login_and_enforces_acls() {
     use headwater::{Acl, Operation, Principal, Resource};
 
     let ours = Authority::new();
@@ -205,7 +205,7 @@ fn the_live_page_asks_who_comes_from_elsewhere_and_shows_what_they_may_see() {
         "{refused}"
     );
 
-    // A password that is said in the clear is none.
+    // A login without TLS would send the password in plain text, so the configuration is rejected.
     let plain = broker.port().sasl(Sasl::scram()).dashboard("127.0.0.1:0");
     assert_eq!(plain.unwrap_err().kind(), "invalid_config");
 }

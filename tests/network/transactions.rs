@@ -1,4 +1,4 @@
-//! A transaction over several nodes, as Kafka's clients have it: one coordinates, others take the records.
+//! Kafka transactions across several nodes: one node is the transaction coordinator, and others lead the partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,10 +13,11 @@ const ADD_OFFSETS_TO_TXN: i16 = 25;
 const END_TXN: i16 = 26;
 const TXN_OFFSET_COMMIT: i16 = 28;
 const INVALID_TXN_STATE: i64 = 48;
-/// Of a node that does not lead or coordinate now, or of a producer's last transaction, which is being ended.
+/// Retriable error codes: the node is not the leader or the coordinator at the moment, or the producer's previous
+/// transaction is still being completed.
 const TRY_AGAIN: [i64; 8] = [3, 5, 6, 7, 14, 15, 16, 51];
 
-/// Where things are in a batch.
+/// Byte positions of fields in a record batch.
 const ATTRIBUTES_AT: usize = 21;
 const PRODUCER_AT: usize = 43;
 const IN_TRANSACTION: u8 = 1 << 4;
@@ -31,7 +32,7 @@ fn skip_place(answer: &mut Answer) {
         (answer.number::<4>(), answer.text(), answer.number::<4>(), answer.number::<4>());
 }
 
-/// Asks until there is an answer, with pauses as clients make them.
+/// Calls `attempt` until it returns a value, and backs off between calls as a client does.
 fn told<T>(what: &str, mut tell: impl FnMut() -> Option<T>) -> T {
     let mut told = None;
     until(what, || {
@@ -41,25 +42,25 @@ fn told<T>(what: &str, mut tell: impl FnMut() -> Option<T>) -> T {
         }
         told.is_some()
     });
-    told.expect("it was told")
+    told.expect("the wait above produced a value")
 }
 
-/// Who leads partition 0 of a topic.
+/// Waits until partition 0 of `topic` has a leader, and returns its address.
 pub(crate) fn leader(nodes: &[SocketAddr], topic: &str) -> SocketAddr {
-    told("somebody leads", || nodes.iter().find_map(|node| Known::ask_of(*node, topic).ok()?.leader))
+    told("a partition leader", || nodes.iter().find_map(|node| Known::ask_of(*node, topic).ok()?.leader))
 }
 
-/// Who coordinates transactions.
+/// Waits until there is a transaction coordinator, and returns its address.
 pub(crate) fn coordinator(nodes: &[SocketAddr]) -> SocketAddr {
     let ask_one = |node: &SocketAddr| {
         let mut found = ask(*node, FIND_COORDINATOR, 0, &text("any")).ok()?;
         let (error, _id, host, port) = (found.number::<2>(), found.number::<4>(), found.text(), found.number::<4>());
         if error == 0 { format!("{host}:{port}").parse().ok() } else { None }
     };
-    told("somebody coordinates", || nodes.iter().find_map(ask_one))
+    told("a transaction coordinator", || nodes.iter().find_map(ask_one))
 }
 
-/// A producer with a transactional id. Like a client's library it asks again where that may help.
+/// A transactional producer. Like a client library, it retries after retriable errors.
 #[derive(Clone)]
 pub(crate) struct Loader {
     pub(crate) nodes: Vec<SocketAddr>,
@@ -67,12 +68,12 @@ pub(crate) struct Loader {
     timeout: Duration,
     id: i64,
     epoch: i16,
-    /// How many it has sent in this epoch, by topic.
+    /// Number of records sent in this epoch, by topic.
     sent: BTreeMap<String, u32>,
 }
 
 impl Loader {
-    /// One that has begun.
+    /// Creates a producer and initializes its producer ID.
     pub(crate) fn new(nodes: &[SocketAddr], name: &str, timeout: Duration) -> Self {
         let (nodes, sent) = (nodes.to_vec(), BTreeMap::new());
         let mut this = Self { nodes, name: name.into(), timeout, id: 0, epoch: 0, sent };
@@ -80,22 +81,23 @@ impl Loader {
         this
     }
 
-    /// Asks whoever coordinates until there is no error that may pass: its code, and the rest of the answer.
+    /// Sends a request to the coordinator until the error code is not retriable. Returns the code and the rest of the
+    /// response.
     fn ask(&self, key: i16, body: &[u8], skip: impl Fn(&mut Answer)) -> (i64, Answer) {
-        told("the coordinator does it", || {
+        told("a final response from the coordinator", || {
             let mut answer = ask(coordinator(&self.nodes), key, 0, body).ok()?;
-            answer.number::<4>(); // throttled for so long
+            answer.number::<4>(); // throttle time
             skip(&mut answer);
             let code = answer.number::<2>();
             (!TRY_AGAIN.contains(&code)).then_some((code, answer))
         })
     }
 
-    /// Begins under a new epoch: whatever it had open is aborted.
+    /// Sends InitProducerId, which starts a new epoch and aborts any open transaction.
     pub(crate) fn begin(&mut self) {
         let body = [text(&self.name), (self.timeout.as_millis() as u32).to_be_bytes().into()].concat();
         let (code, mut begun) = self.ask(INIT_PRODUCER_ID, &body, |_| {});
-        assert_eq!(code, 0, "it may begin");
+        assert_eq!(code, 0, "InitProducerId failed");
         (self.id, self.epoch) = (begun.number::<8>(), begun.number::<2>() as i16);
         self.sent.clear();
     }
@@ -104,13 +106,14 @@ impl Loader {
         [&text(&self.name)[..], &self.id.to_be_bytes(), &self.epoch.to_be_bytes()].concat()
     }
 
-    /// Says that it is about to write to partition 0 of a topic; the code.
+    /// Adds partition 0 of `topic` to the transaction. Returns the error code.
     pub(crate) fn add(&self, topic: &str) -> i64 {
         let place = [&1_u32.to_be_bytes()[..], &text(topic), &1_u32.to_be_bytes(), &[0; 4]].concat();
         self.ask(ADD_PARTITIONS_TO_TXN, &[self.named(), place].concat(), skip_place).0
     }
 
-    /// Sends a number to whoever leads, under the same sequence until there is an answer; the code.
+    /// Sends `number` to the partition's leader, and retries with the same sequence number. Returns the final error
+    /// code.
     pub(crate) fn send(&mut self, topic: &str, number: u32) -> i64 {
         let sent = self.sent.entry(topic.into()).or_default();
         let mut batch = batch(self.id, number);
@@ -120,7 +123,7 @@ impl Loader {
         let checksum = crc(&batch[ATTRIBUTES_AT..]);
         batch[ATTRIBUTES_AT - 4..ATTRIBUTES_AT].copy_from_slice(&checksum.to_be_bytes());
         let body = [text(&self.name), produce_v3(topic, -1, &batch).split_off(2)].concat();
-        let code = told("the leader answers", || {
+        let code = told("a final response from the leader", || {
             let mut answer = ask(leader(&self.nodes, topic), PRODUCE, 3, &body).ok()?;
             skip_place(&mut answer);
             Some(answer.number::<2>()).filter(|code| !TRY_AGAIN.contains(code))
@@ -129,7 +132,7 @@ impl Loader {
         code
     }
 
-    /// Adds an offset of partition 0 of a topic to its transaction, for a group; the code.
+    /// Adds a group's offset for partition 0 of `topic` to the transaction. Returns the error code.
     pub(crate) fn commit_offset(&self, group: &str, topic: &str, offset: u64) -> i64 {
         assert_eq!(self.ask(ADD_OFFSETS_TO_TXN, &[self.named(), text(group)].concat(), |_| {}).0, 0);
         let producer = [&self.id.to_be_bytes()[..], &self.epoch.to_be_bytes()].concat();
@@ -138,13 +141,13 @@ impl Loader {
         self.ask(TXN_OFFSET_COMMIT, &body, skip_place).0
     }
 
-    /// Ends its transaction; the code.
+    /// Commits or aborts the transaction. Returns the error code.
     pub(crate) fn end(&self, is_committed: bool) -> i64 {
         self.ask(END_TXN, &[self.named(), vec![u8::from(is_committed)]].concat(), |_| {}).0
     }
 }
 
-/// Somebody who reads committed records of partition 0 of a topic, by the rules of Kafka's own clients.
+/// A `read_committed` consumer of partition 0 of a topic. It filters aborted records as Kafka's own clients do.
 pub(crate) struct Reader {
     pub(crate) nodes: Vec<SocketAddr>,
     pub(crate) topic: String,
@@ -157,12 +160,12 @@ impl Reader {
         Self { nodes: nodes.to_vec(), topic: topic.into(), next: 0, numbers: Vec::new() }
     }
 
-    /// Reads on. Whether that was all there is.
+    /// Fetches once. Returns whether the reader has reached the high watermark.
     pub(crate) fn read(&mut self) -> bool {
         let mut body = fetch_v4(&self.topic, self.next as u64, Duration::from_millis(50));
-        body[16] = 1; // committed ones only
+        body[16] = 1; // isolation level: read_committed
         let Ok(mut answer) = ask(leader(&self.nodes, &self.topic), FETCH, 4, &body) else { return false };
-        answer.number::<4>(); // throttled for so long
+        answer.number::<4>(); // throttle time
         skip_place(&mut answer);
         let (error, end, _stable) = (answer.number::<2>(), answer.number::<8>(), answer.number::<8>());
         if error != 0 {
@@ -179,7 +182,7 @@ impl Reader {
             aborted.retain(|(id, first)| *first > offset || !hidden.insert(*id));
             let batch_end = at + 12 + (number(8) >> 32) as usize;
             match bytes[at + ATTRIBUTES_AT + 1] & CONTROL != 0 {
-                // How the transaction has ended stands in the last byte of the key, before a value of six bytes.
+                // The marker's type is the last byte of its key, which precedes a six-byte value. Type 0 is an abort.
                 true if bytes[batch_end - 9] == 0 => _ = hidden.remove(&producer),
                 true => {}
                 false if hidden.contains(&producer) => {}
@@ -195,26 +198,26 @@ impl Reader {
 }
 
 #[test]
-fn records_that_another_node_takes_count_with_their_transaction_or_not_at_all() {
+fn transaction_is_atomic_when_leader_is_not_coordinator() {
     let nodes = open();
     let ports: Vec<_> = nodes.iter().map(|(port, _)| port.addr()).collect();
     let mut topic = None;
-    until("another leads than coordinates", || {
+    until("a topic whose leader is not the coordinator", || {
         topic = ["a", "b", "c", "d", "e", "f", "g", "h"].into_iter().find(|topic| {
-            nodes[0].1.topic(topic).open_or_create().expect("made");
+            nodes[0].1.topic(topic).open_or_create().expect("created");
             leader(&ports, topic) != coordinator(&ports)
         });
         topic.is_some()
     });
-    let topic = topic.expect("it was found");
+    let topic = topic.expect("the wait above found a topic");
     let mut loader = Loader::new(&ports, "billing", Duration::from_secs(60));
     let mut reader = Reader::new(&ports, topic);
     for (number, is_committed) in [(1, true), (3, false), (5, true)] {
         assert_eq!((loader.add(topic), loader.send(topic, number), loader.send(topic, number + 1)), (0, 0, 0));
-        assert!(!reader.read() && !reader.numbers.contains(&number), "it may be aborted yet");
+        assert!(!reader.read() && !reader.numbers.contains(&number), "a record of an open transaction is visible");
         assert_eq!(loader.end(is_committed), 0);
-        assert_eq!(loader.send(topic, 9), INVALID_TXN_STATE, "it has ended");
+        assert_eq!(loader.send(topic, 9), INVALID_TXN_STATE, "the transaction has ended");
     }
-    until("all is read", || reader.read());
+    until("all records to be read", || reader.read());
     assert_eq!(reader.numbers, [1, 2, 5, 6]);
 }

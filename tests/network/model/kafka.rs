@@ -37,7 +37,7 @@ fn put_bytes(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
 }
 
 fn take<'a>(input: &mut &'a [u8], len: usize) -> &'a [u8] {
-    input.split_off(..len).expect("the batch goes on")
+    input.split_off(..len).expect("the batch is not truncated")
 }
 
 fn take_number(input: &mut &[u8], len: usize) -> i64 {
@@ -46,7 +46,7 @@ fn take_number(input: &mut &[u8], len: usize) -> i64 {
 }
 
 fn take_varint(input: &mut &[u8]) -> i64 {
-    let len = input.iter().position(|byte| *byte < 0x80).expect("a varint ends") + 1;
+    let len = input.iter().position(|byte| *byte < 0x80).expect("the varint is complete") + 1;
     let raw = take(input, len).iter().rev().fold(0_u64, |raw, byte| raw << 7 | u64::from(byte & 0x7f));
     (raw >> 1) as i64 ^ -((raw & 1) as i64)
 }
@@ -76,7 +76,7 @@ impl Producer {
     /// Gets a producer id and a new epoch.
     pub(super) fn init(broker: SocketAddr, transactional_id: Option<&str>, timeout_ms: i64) -> Self {
         let body = [string(transactional_id), (timeout_ms as i32).to_be_bytes().into()].concat();
-        let mut answer = ask(broker, INIT_PRODUCER_ID, 0, &body).expect("an answer");
+        let mut answer = ask(broker, INIT_PRODUCER_ID, 0, &body).expect("a response");
         let (_throttle, error) = (answer.number::<4>(), answer.number::<2>());
         assert_eq!(error, 0, "InitProducerId");
         let (id, epoch) = (answer.number::<8>(), answer.number::<2>() as i16);
@@ -90,14 +90,14 @@ impl Producer {
     pub(super) fn begin_transaction(&self, broker: SocketAddr) {
         let partition = [&1_u32.to_be_bytes()[..], &string(Some(TOPIC)), &1_u32.to_be_bytes(), &[0; 4]].concat();
         let mut answer =
-            ask(broker, ADD_PARTITIONS_TO_TXN, 0, &[self.identity(), partition].concat()).expect("an answer");
+            ask(broker, ADD_PARTITIONS_TO_TXN, 0, &[self.identity(), partition].concat()).expect("a response");
         let _throttle = answer.number::<4>();
         skip_to_partition(&mut answer);
         assert_eq!(answer.number::<2>(), 0, "AddPartitionsToTxn");
     }
 
     pub(super) fn end_transaction(&self, broker: SocketAddr, commits: bool) {
-        let mut answer = ask(broker, END_TXN, 0, &[self.identity(), vec![commits.into()]].concat()).expect("an answer");
+        let mut answer = ask(broker, END_TXN, 0, &[self.identity(), vec![commits.into()]].concat()).expect("a response");
         let _throttle = answer.number::<4>();
         assert_eq!(answer.number::<2>(), 0, "EndTxn");
     }
@@ -119,8 +119,8 @@ impl Producer {
         }
         if is_compressed {
             let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-            gzip.write_all(&encoded).expect("it is memory");
-            encoded = gzip.finish().expect("it is memory");
+            gzip.write_all(&encoded).expect("writing to a Vec cannot fail");
+            encoded = gzip.finish().expect("writing to a Vec cannot fail");
         }
         let attributes = GZIP * i64::from(is_compressed) + TRANSACTIONAL * i64::from(self.transactional_id.is_some());
         let (count, timestamp) = (records.len() as i32, records[0].timestamp.to_be_bytes());
@@ -147,7 +147,7 @@ impl Producer {
 
 /// Sends a Produce request and returns the batch's base offset.
 pub(super) fn produce(broker: SocketAddr, request: &[u8]) -> u64 {
-    let mut answer = ask(broker, PRODUCE, 3, request).expect("an answer");
+    let mut answer = ask(broker, PRODUCE, 3, request).expect("a response");
     skip_to_partition(&mut answer);
     assert_eq!(answer.number::<2>(), 0, "Produce");
     answer.number::<8>() as u64
@@ -159,7 +159,7 @@ pub(super) fn consume(broker: SocketAddr, mut next: u64, read_committed: bool) -
     loop {
         let mut body = fetch_v4(TOPIC, next, Duration::ZERO);
         body[16] = read_committed.into();
-        let mut answer = ask(broker, FETCH, 4, &body).expect("an answer");
+        let mut answer = ask(broker, FETCH, 4, &body).expect("a response");
         let _throttle = answer.number::<4>();
         skip_to_partition(&mut answer);
         let (error, _end, _stable_end) = (answer.number::<2>(), answer.number::<8>(), answer.number::<8>());
@@ -182,7 +182,7 @@ pub(super) fn consume(broker: SocketAddr, mut next: u64, read_committed: bool) -
             match attributes & CODEC {
                 0 => plain.extend(*batch),
                 GZIP => _ = flate2::read::GzDecoder::new(*batch).read_to_end(&mut plain).expect("gzip"),
-                codec => panic!("nobody has sent codec {codec}"),
+                codec => panic!("unexpected codec {codec}"),
             }
             let mut plain = &plain[..];
             for _ in 0..count {

@@ -34,7 +34,7 @@ fn features_in_combination_lose_and_invent_nothing() {
     let seeds = only.map_or(0..runs, |seed| seed..seed + 1);
     for seed in seeds.clone() {
         let is_right = catch_unwind(|| Run::new(seed, only.is_some()).play()).is_ok();
-        assert!(is_right, "run it again with HEADWATER_MIXED_SEED={seed}");
+        assert!(is_right, "reproduce with HEADWATER_MIXED_SEED={seed}");
     }
     println!("{} runs of {STEPS} steps", seeds.count());
 }
@@ -102,7 +102,7 @@ fn read_to_end(consumer: &mut Consumer) -> Records {
 #[track_caller]
 fn assert_same(got: &Records, expected: &Records, reader: &str) {
     assert_eq!(Vec::from_iter(got.keys()), Vec::from_iter(expected.keys()), "the offsets of {reader}");
-    assert!(got == expected, "{reader} got other contents");
+    assert!(got == expected, "{reader} got different record contents");
 }
 
 /// A transactional producer, and when its open transaction began.
@@ -119,9 +119,10 @@ struct Run {
     fs: Simulated,
     broker: Option<(Port, Broker)>,
     idempotent: kafka::Producer,
-    /// The idempotent Kafka producer's last request and its offset: a client sends it again if the answer was lost.
+    /// The idempotent Kafka producer's last request and its offset. A client resends the request if the response was
+    /// lost.
     last_request: Option<(Vec<u8>, u64)>,
-    /// The in-process idempotent producer's last number.
+    /// The in-process idempotent producer's last sequence number.
     sequence: u64,
     transactional: Vec<Transactional>,
 }
@@ -166,7 +167,7 @@ impl Run {
                 _ => self.restart(),
             }
         }
-        // From here on only time passes.
+        // From here on nothing is sent, and only time passes.
         self.restart();
         (0..5).for_each(|_| self.wait(44));
         let left = self.check();
@@ -175,7 +176,7 @@ impl Run {
         self.work_on_queue();
     }
 
-    #[allow(clippy::print_stdout, reason = "it prints the steps of the seed that was asked for")]
+    #[allow(clippy::print_stdout, reason = "prints the steps when a single seed is selected")]
     fn say(&self, step: std::fmt::Arguments<'_>) {
         if self.prints {
             println!("minute {}: {step}", self.now() / MINUTE % 1000);
@@ -192,11 +193,11 @@ impl Run {
     }
 
     fn broker(&self) -> &Broker {
-        &self.broker.as_ref().expect("it runs").1
+        &self.broker.as_ref().expect("running").1
     }
 
     fn address(&self) -> SocketAddr {
-        self.broker.as_ref().expect("it runs").0.addr()
+        self.broker.as_ref().expect("running").0.addr()
     }
 
     fn topic(&self) -> Topic {
@@ -208,7 +209,7 @@ impl Run {
         Transactional { producer, began: None }
     }
 
-    /// Draws the records of one batch. Now and then one is larger than a quarter of a segment.
+    /// Generates the records of one batch. Occasionally a record is larger than a quarter of a segment.
     fn draw_batch(&mut self) -> Vec<Content> {
         let timestamp = if self.random.one_in(6) { -1 } else { self.now() };
         let random = &mut self.random;
@@ -242,7 +243,7 @@ impl Run {
                 assert!(!producer.send(self.sequence, record()).expect("sent").is_new(), "a number was stored twice");
             }
             self.sequence += 1;
-            producer.send(self.sequence, record()).expect("sent").metadata().expect("it is new")
+            producer.send(self.sequence, record()).expect("sent").metadata().expect("the record is not a duplicate")
         };
         self.ack(stored.offset, batch, Outcome::Committed, false);
     }
@@ -285,7 +286,7 @@ impl Run {
         }
     }
 
-    /// Lets time pass, with housekeeping and no request of any client.
+    /// Advances the clock and runs housekeeping, without any client request.
     fn wait(&mut self, minutes: u64) {
         let (now, end) = (self.now() + minutes as i64 * MINUTE, self.log().end);
         let is_late = |at: &usize| self.transactional[*at].began.is_some_and(|began| now - began > TRANSACTION_TIMEOUT);
@@ -302,7 +303,7 @@ impl Run {
     }
 
     fn restart(&mut self) {
-        let (port, broker) = self.broker.take().expect("it runs");
+        let (port, broker) = self.broker.take().expect("running");
         let how = self.random.pick(&["close", "kill", "power cut"]);
         self.say(format_args!("{how}"));
         match how {
@@ -312,7 +313,7 @@ impl Run {
         }
         drop((port, broker));
         self.open();
-        // Before any client has opened the topic.
+        // Run housekeeping before any client has opened the topic.
         self.broker().housekeep().expect("housekeeping");
         self.check();
     }
@@ -321,7 +322,8 @@ impl Run {
         self.topic().offsets(0).expect("the offsets")
     }
 
-    /// Reads the whole log with both kinds of client at both isolation levels. Returns what it holds.
+    /// Reads and checks the whole log, with both kinds of client at both isolation levels. Returns all records in the
+    /// log.
     fn check(&mut self) -> Records {
         let (topic, log, now) = (self.topic(), self.log(), self.now());
         let read =
@@ -342,7 +344,7 @@ impl Run {
         all
     }
 
-    /// Has a group read on from its committed offset, and commit.
+    /// Consumes in a group from its committed offset to the end, and commits.
     fn consume_in_group(&mut self) {
         let (log, partition) = (self.log(), partition_of(TOPIC, 0));
         let mut from = self.oracle.group_offset.unwrap_or(log.start);
@@ -373,7 +375,7 @@ impl Run {
         assert!(got.keys().next_back().copied() < self.oracle.group_offset || got.is_empty(), "the commit is missing");
     }
 
-    /// Has a queue hand out and ack all the jobs there are.
+    /// Takes and acks all available jobs of a queue. Does nothing for a compacted topic.
     fn work_on_queue(&mut self) {
         if self.oracle.rules.compacts {
             return;
@@ -382,10 +384,10 @@ impl Run {
         let mut got = Records::new();
         while let Some(job) = queue.take(Duration::ZERO).expect("a job or none") {
             let (offset, content) = content_of(&job.record());
-            assert!(got.insert(offset, content).is_none(), "job {offset} came twice");
+            assert!(got.insert(offset, content).is_none(), "job {offset} was delivered twice");
             job.ack().expect("acked");
         }
-        self.say(format_args!("the queue has done {:?}", got.keys()));
+        self.say(format_args!("the queue has acked {:?}", got.keys()));
         let mut expected = self.oracle.committed(0);
         expected.retain(|offset, _| !self.oracle.jobs_done.contains(offset));
         assert_same(&got, &expected, "the queue");

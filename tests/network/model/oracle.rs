@@ -1,14 +1,15 @@
-//! What one partition may contain, by Kafka's rules for retention, compaction and transactions and by the guarantees page.
+//! The allowed contents of one partition, according to Kafka's rules for retention, compaction and transactions, and to
+//! the guarantees page.
 //!
-//! The oracle knows nothing of segments or of the broker's code. It remembers every acked record, and for each one that
-//! a reader no longer gets it asks which rule gave that record up.
+//! The oracle knows nothing about segments or the broker's code. It remembers every acked record. When a reader no
+//! longer gets a record, the oracle checks that some rule allowed its removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 pub(super) const MINUTE: i64 = 60_000;
 pub(super) const DELETE_RETENTION: i64 = 21 * MINUTE;
-/// An upper bound for what a record or marker takes in the log besides its value.
+/// Upper bound on the bytes that a record or marker occupies in the log, excluding its value.
 const OVERHEAD: u64 = 256;
 
 /// A record as its sender wrote it.
@@ -51,7 +52,8 @@ pub(super) struct Rules {
     pub(super) retention_records: Option<u64>,
     pub(super) until_consumed: bool,
     pub(super) min_compaction_lag: i64,
-    /// With a maximum lag the dirty ratio is 1, so that only the lag can make a compaction due. Without, it is 0.
+    /// The maximum compaction lag. If it is set, the minimum dirty ratio is 1, so that only the lag can trigger a
+    /// compaction. Otherwise the ratio is 0.
     pub(super) max_compaction_lag: Option<i64>,
 }
 
@@ -82,13 +84,13 @@ impl Oracle {
         open.for_each(|record| record.outcome = outcome);
     }
 
-    /// Returns the last stable offset: the first one of an open transaction.
+    /// Returns the last stable offset, which is the first offset of the oldest open transaction.
     pub(super) fn stable_end(&self) -> u64 {
         let mut open = self.acked.iter().filter(|(_, record)| matches!(record.outcome, Outcome::Open(_)));
         open.next().map_or(u64::MAX, |(offset, _)| *offset)
     }
 
-    /// Returns what a `read_committed` reader gets from `from` on.
+    /// Returns the records that a `read_committed` reader must get, starting at offset `from`.
     pub(super) fn committed(&self, from: u64) -> Records {
         let stable = self.acked.range(from..self.stable_end().max(from));
         stable
@@ -97,7 +99,7 @@ impl Oracle {
             .collect()
     }
 
-    /// Whether retention has deleted a committed record in this range, so that a reader must be told.
+    /// Returns whether retention has deleted a committed record in `offsets`, in which case a reader must get an error.
     pub(super) fn has_lost(&self, offsets: Range<u64>, now: i64) -> bool {
         let is_lost = |offset: u64, record: &Acked| {
             record.outcome == Outcome::Committed && !self.may_compact(offset, now, &Records::new())
@@ -105,12 +107,13 @@ impl Oracle {
         !offsets.is_empty() && self.acked.range(offsets).any(|(offset, record)| is_lost(*offset, record))
     }
 
-    /// Checks all that a `read_uncommitted` reader got, and notes what has been removed since the last check.
+    /// Checks the records that a `read_uncommitted` reader got, and records which ones were removed since the last
+    /// check.
     pub(super) fn check(&mut self, read: &Records, log: &Range<u64>, now: i64) {
         for (offset, content) in read {
             let sent = self.acked.get(offset).map(|record| &record.content);
-            assert_eq!(Some(content), sent, "offset {offset} is not what was sent");
-            assert!(!self.removed.contains(offset), "offset {offset} has come back");
+            assert_eq!(Some(content), sent, "the record at offset {offset} differs from the one sent");
+            assert!(!self.removed.contains(offset), "removed offset {offset} has reappeared");
         }
         let is_new_gap = |offset: &u64| !read.contains_key(offset) && !self.removed.contains(offset);
         let missing: Vec<u64> = self.acked.keys().copied().filter(is_new_gap).collect();
@@ -118,7 +121,7 @@ impl Oracle {
             let is_allowed = self.may_compact(offset, now, read) || self.may_delete(offset, log, now);
             assert!(
                 is_allowed,
-                "no rule gives up offset {offset} of the log {log:?}: {:?}",
+                "no rule allows the removal of offset {offset} from the log {log:?}: {:?}",
                 self.acked[&offset].outcome
             );
             self.removed.insert(offset);
@@ -162,7 +165,8 @@ impl Oracle {
                 || rules.until_consumed && is_consumed)
     }
 
-    /// Checks that everything is gone that must be, once no transaction is open and every age has long passed.
+    /// Checks that every record that must be removed is gone. Call it once no transaction is open and all time limits
+    /// have passed.
     pub(super) fn check_settled(&self, read: &Records) {
         if self.rules.deletes && self.rules.retention_ms.is_some() {
             assert_eq!(read.keys().next(), None, "a record has outlived retention.ms");
