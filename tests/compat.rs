@@ -1,9 +1,9 @@
-//! Compat: files of every format version that was ever released open, and each rule F-n of `src/docs/format.md` is
-//! pinned on their bytes by a reader that shares no code with the crate.
+//! Format compatibility: files of every released format version must open. Each rule F-n of `src/docs/format.md` is
+//! checked on their bytes, by a reader that shares no code with the crate.
 //!
-//! What fails here in the field is the morning after an upgrade: a directory that was fine is refused, or worse, is
-//! read as something else. So the golden directory is never made again; what this release writes is held to the same
-//! rules beside it.
+//! These tests guard against an upgrade that rejects a valid data directory or, worse, misreads it. The golden
+//! directory is therefore never regenerated. A directory written by the current release is checked against the same
+//! rules.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -28,7 +28,7 @@ use golden::{COMMITTED, Directory, GROUP, NOW, PARTITIONS, SEGMENT_BYTES, change
 // ── A whole directory ──
 
 #[test]
-fn a_directory_of_version_1_opens_and_every_record_is_there_with_its_bytes() {
+fn v1_directory_opens_with_every_record_intact() {
     for directory in Directory::both() {
         let broker = open(&directory);
         let names: Vec<_> = broker.topics().iter().map(ToString::to_string).collect();
@@ -52,7 +52,7 @@ fn a_directory_of_version_1_opens_and_every_record_is_there_with_its_bytes() {
 }
 
 #[test]
-fn a_group_goes_on_where_it_committed_in_version_1() {
+fn group_resumes_from_v1_committed_offsets() {
     for directory in Directory::both() {
         let broker = open(&directory);
         let consumer = broker.consumer(GROUP, Start::Earliest).topics(["events"]).build().expect("joined");
@@ -62,7 +62,7 @@ fn a_group_goes_on_where_it_committed_in_version_1() {
 }
 
 #[test]
-fn a_directory_of_version_1_can_be_written_on_and_opened_again() {
+fn v1_directory_accepts_appends_and_reopens() {
     let directory = Directory::golden();
     let more = b"written by a later release";
     let broker = open(&directory);
@@ -77,7 +77,7 @@ fn a_directory_of_version_1_can_be_written_on_and_opened_again() {
     assert_eq!(records.last().and_then(|(_, record)| record.value.as_deref()), Some(&more[..]));
 }
 
-/// Everything of topic `events`, by partition, read without a group.
+/// Reads all records of the topic `events` without a group, and returns them by partition.
 fn read(broker: &Broker) -> headwater::Result<BTreeMap<u32, Vec<(u64, OwnedRecord)>>> {
     let mut reader = broker.topic("events").open()?.consumer(Start::Earliest).build()?;
     let mut records = BTreeMap::<u32, Vec<_>>::new();
@@ -103,7 +103,7 @@ fn expect_all(directory: &Directory, what: &str) {
 // ── The rules, one by one ──
 
 #[test]
-fn numbers_are_little_endian_outside_a_batch_and_big_endian_inside() {
+fn numbers_are_big_endian_only_inside_batches() {
     // F-1. The check values are those of the CRC catalogues, for the digits 1 to 9.
     assert_eq!((crc32(b"123456789"), bytes::crc32c(b"123456789")), (0xCBF4_3926, 0xE306_9283));
     for directory in Directory::both() {
@@ -117,7 +117,7 @@ fn numbers_are_little_endian_outside_a_batch_and_big_endian_inside() {
 }
 
 #[test]
-fn the_lock_is_held_for_as_long_as_a_broker_has_the_directory() {
+fn directory_is_locked_while_broker_is_open() {
     // F-2
     for directory in Directory::both() {
         let says = || fs::read_to_string(directory.path().join("LOCK")).expect("text");
@@ -127,7 +127,7 @@ fn the_lock_is_held_for_as_long_as_a_broker_has_the_directory() {
 
         let broker = open(&directory);
         assert_eq!(says(), format!("{:<11}\n", std::process::id()), "F-2");
-        let refusal = Broker::open(directory.path()).expect_err("F-2: one directory has one broker");
+        let refusal = Broker::open(directory.path()).expect_err("F-2: only one broker may open a directory");
         assert!(matches!(refusal, Error::Locked { holder: Some(pid), .. } if pid == std::process::id()), "{refusal}");
         drop(broker);
         fs::remove_file(directory.path().join("LOCK")).expect("removed");
@@ -136,7 +136,7 @@ fn the_lock_is_held_for_as_long_as_a_broker_has_the_directory() {
 }
 
 #[test]
-fn meta_has_a_line_for_each_topic_and_a_checksum_over_them() {
+fn meta_has_one_line_per_topic_and_a_checksum() {
     // F-3
     for directory in Directory::both() {
         let path = directory.path().join("meta");
@@ -167,27 +167,27 @@ fn meta_has_a_line_for_each_topic_and_a_checksum_over_them() {
     }
 }
 
-/// What version 2 of `meta` says of a topic besides, where nothing else was asked for.
+/// The settings that version 2 of `meta` adds to each topic's line, with their default values.
 const SETTINGS_OF_VERSION_2: &str = " retention.bytes=never retention.ms=never retention.records=never \
      retention.consumed=false cleanup.policy=delete segment.ms=604800000 min.cleanable.dirty.ratio=0.5 \
      min.compaction.lag.ms=0 delete.retention.ms=86400000 disk.priority=0";
 
 #[test]
-fn meta_of_version_2_has_every_setting_and_the_topics_that_were_deleted() {
-    // F-3, on a file that is never written again.
+fn meta_v2_has_all_settings_and_deleted_topics() {
+    // F-3, on a golden file.
     let directory = Directory::golden();
     let golden = include_str!("data/meta-v2");
     let (body, sum) = golden.split_at(golden.rfind("crc32").expect("a checksum"));
     assert_eq!(sum, format!("crc32 {:08x}\n", crc32(body.as_bytes())), "F-3");
     fs::write(directory.path().join("meta"), golden).expect("written");
-    // What a deletion that was interrupted has left is removed; a directory that no line speaks of is not.
+    // The remains of an interrupted deletion are removed. A directory that `meta` does not mention is kept.
     let topics = directory.path().join("topics");
     fs::remove_dir_all(topics.join("24f2399076e338496e710299543e3349-0"))
-        .expect("records that this file does not list");
+        .expect("remove the offsets topic, which this meta file does not list");
     let (deleted, stranger) = (topics.join(format!("{:032x}-1", 7)), topics.join(format!("{:032x}-0", 70)));
     for dir in [&deleted, &stranger] {
-        fs::create_dir(dir).expect("made");
-        fs::write(dir.join("control"), b"").expect("made");
+        fs::create_dir(dir).expect("created");
+        fs::write(dir.join("control"), b"").expect("created");
     }
     let broker = open(&directory);
     assert!(!deleted.exists() && stranger.exists(), "F-4");
@@ -205,7 +205,7 @@ fn meta_of_version_2_has_every_setting_and_the_topics_that_were_deleted() {
 }
 
 #[test]
-fn a_partition_lies_in_a_directory_named_by_its_topics_id() {
+fn partition_directory_is_named_by_topic_id() {
     // F-4
     for directory in Directory::both() {
         let mut wanted = vec![directory.partition("__consumer_offsets", 0), directory.partition("empty", 0)];
@@ -215,20 +215,20 @@ fn a_partition_lies_in_a_directory_named_by_its_topics_id() {
         let mut there: Vec<_> = there.map(|entry| entry.expect("an entry").path()).collect();
         there.sort();
         assert_eq!(there, wanted, "F-4: {}", directory.what);
-        // A directory that no line of meta names means nothing and is left alone.
+        // A directory that `meta` does not mention is ignored and left in place.
         let stranger = directory.path().join("topics").join(format!("{:032x}-0", 1));
-        fs::create_dir(&stranger).expect("made");
+        fs::create_dir(&stranger).expect("created");
         expect_all(&directory, "F-4");
-        assert!(stranger.is_dir(), "F-4: a strange directory was removed");
+        assert!(stranger.is_dir(), "F-4: an unknown directory was removed");
     }
 }
 
 #[test]
-fn the_control_file_says_where_a_clean_log_ends_in_the_newer_of_two_slots() {
+fn newer_control_slot_holds_the_clean_log_end() {
     // F-5
     for directory in Directory::both() {
         let path = directory.partition("events", 0).join("control");
-        let file = fs::read(&path).expect("there");
+        let file = fs::read(&path).expect("exists");
         let slots = Control::read(&file);
         let newest = slots.first().expect("F-5: a slot is written");
         let segments = directory.segments("events", 0);
@@ -247,14 +247,14 @@ fn the_control_file_says_where_a_clean_log_ends_in_the_newer_of_two_slots() {
         assert_eq!(*newest, expected, "F-5: {}", directory.what);
         assert_ne!(newest.boot_id, 0, "F-5");
         let at = newest.sequence as usize % 2 * bytes::SLOT;
-        assert_eq!(le64(&file, at + 16), newest.sequence, "F-5: a sequence number has its slot");
+        assert_eq!(le64(&file, at + 16), newest.sequence, "F-5: the sequence number selects the slot");
         assert!(slots[1..].iter().all(|older| older.sequence + 1 == newest.sequence), "F-5: {slots:?}");
 
-        // The newer slot torn: the older one holds, and the log is walked from there.
+        // If the newer slot is torn, the older one applies, and recovery scans the log from there.
         change(&path, |bytes| bytes[at + 50] ^= 1);
         expect_all(&directory, "F-5: with the older slot");
         drop(open(&directory).topic("events").open().expect("opens"));
-        // None at all, in any of the ways in which a crash leaves that.
+        // No valid slot at all, in each of the forms that a crash can leave.
         for rest in [0, 100, 2 * bytes::SLOT] {
             fs::write(&path, vec![0; rest]).expect("written");
             expect_all(&directory, "F-5: without a control file");
@@ -263,7 +263,7 @@ fn the_control_file_says_where_a_clean_log_ends_in_the_newer_of_two_slots() {
 }
 
 #[test]
-fn a_segment_is_named_by_its_base_offset_in_twenty_digits() {
+fn segment_name_is_twenty_digit_base_offset() {
     // F-6
     for directory in Directory::both() {
         let segments = directory.segments("events", 0);
@@ -272,19 +272,19 @@ fn a_segment_is_named_by_its_base_offset_in_twenty_digits() {
         for (path, bytes) in &segments {
             assert_eq!(format!("{:020}.log", Header::read(bytes).base_offset), name(path), "F-6: {}", directory.what);
         }
-        // Files with other names are nobody's and stay.
+        // Files with other names are ignored and left in place.
         let strangers = ["9.log", "notes.txt", "0000000000000000000x.log"];
         let partition = directory.partition("events", 0);
         for stranger in strangers {
             fs::write(partition.join(stranger), b"mine").expect("written");
         }
         expect_all(&directory, "F-6");
-        assert!(strangers.iter().all(|stranger| partition.join(stranger).exists()), "F-6: a strange file was removed");
+        assert!(strangers.iter().all(|stranger| partition.join(stranger).exists()), "F-6: an unknown file was removed");
     }
 }
 
 #[test]
-fn a_segment_says_first_whose_it_is() {
+fn segment_header_identifies_its_partition() {
     // F-7
     for directory in Directory::both() {
         let mut generations = Vec::new();
@@ -298,9 +298,9 @@ fn a_segment_says_first_whose_it_is() {
         }
         generations.sort_unstable();
         generations.dedup();
-        assert_eq!(generations.len(), 3, "F-7: two segments have one generation");
+        assert_eq!(generations.len(), 3, "F-7: two segments share a generation");
 
-        // The only segment of partition 1 in place of partition 0's first, as a person might copy it.
+        // Copy the only segment of partition 1 over the first of partition 0, as an operator might by mistake.
         let from = directory.segments("events", 1).remove(0).0;
         fs::copy(from, directory.segments("events", 0).remove(0).0).expect("copied");
         let refusal = read(&open(&directory)).expect_err("F-7: a file of another partition");
@@ -309,7 +309,7 @@ fn a_segment_says_first_whose_it_is() {
 }
 
 #[test]
-fn frames_stand_back_to_back_at_multiples_of_eight_and_zeros_follow_the_last() {
+fn frames_are_contiguous_aligned_and_followed_by_zeros() {
     // F-8
     for directory in Directory::both() {
         for (_, file) in directory.segments("events", 0) {
@@ -321,11 +321,11 @@ fn frames_stand_back_to_back_at_multiples_of_eight_and_zeros_follow_the_last() {
                 assert!(file[pair[0].payload.end..pair[0].end].iter().all(|byte| *byte == 0), "F-8: padding");
             }
             let end = frames.last().expect("frames").end;
-            assert!(file[end..].iter().all(|byte| *byte == 0), "F-8: bytes behind the last frame");
+            assert!(file[end..].iter().all(|byte| *byte == 0), "F-8: non-zero bytes after the last frame");
         }
         assert!(
             directory.segments("events", 0).iter().any(|(_, file)| frames(file).iter().any(|f| f.payload.end < f.end)),
-            "F-8: no frame of {} has padding to be looked at",
+            "F-8: no frame of {} has padding to check",
             directory.what
         );
         // A flag that version 1 does not know.
@@ -335,7 +335,7 @@ fn frames_stand_back_to_back_at_multiples_of_eight_and_zeros_follow_the_last() {
 }
 
 #[test]
-fn a_commit_word_has_length_kind_and_a_tag_of_its_place() {
+fn commit_word_has_length_kind_and_position_tag() {
     // F-9
     for directory in Directory::both() {
         for (_, file) in directory.segments("events", 0) {
@@ -347,7 +347,7 @@ fn a_commit_word_has_length_kind_and_a_tag_of_its_place() {
                 assert_eq!(le64(&file, frame.position), word, "F-9: {}", directory.what);
             }
         }
-        // A frame in another one's place is none: batches 0 and 1 change places, with all their bytes.
+        // A frame at the wrong position is invalid. Swap frames 0 and 1, with all their bytes.
         let (path, file) = directory.segments("events", 0).remove(0);
         let found = frames(&file);
         let swapped = [&file[found[1].position..found[1].end], &file[found[0].position..found[0].end]].concat();
@@ -358,8 +358,9 @@ fn a_commit_word_has_length_kind_and_a_tag_of_its_place() {
 }
 
 #[test]
-fn every_byte_of_a_frame_is_under_a_checksum() {
-    // F-10: our own over the head and what the batch's leaves out, the batch's own over the rest.
+fn every_frame_byte_is_covered_by_a_checksum() {
+    // F-10: the frame's checksum covers the frame header and the bytes that the batch's checksum omits. The batch's
+    // checksum covers the rest.
     let directory = Directory::golden();
     let (path, whole) = directory.segments("events", 0).remove(0);
     let frame = frames(&whole).remove(0);
@@ -370,13 +371,13 @@ fn every_byte_of_a_frame_is_under_a_checksum() {
             matches!(&refusal, Error::Damaged(damage) if damage.from == 0 && damage.to >= 1),
             "byte {at}: {refusal}"
         );
-        fs::write(&path, &whole).expect("put back");
+        fs::write(&path, &whole).expect("restored");
     }
-    expect_all(&directory, "F-10: everything put back");
+    expect_all(&directory, "F-10: everything restored");
 }
 
 #[test]
-fn a_sealed_segment_ends_with_a_pad_and_a_segment_in_use_does_not() {
+fn only_sealed_segments_end_with_a_pad_frame() {
     // F-11
     for directory in Directory::both() {
         let segments = directory.segments("events", 0);
@@ -385,7 +386,7 @@ fn a_sealed_segment_ends_with_a_pad_and_a_segment_in_use_does_not() {
         assert_eq!((pad.kind, pad.end), (Kind::Pad, segments[0].1.len()), "F-11: {}", directory.what);
         assert!(sealed[..sealed.len() - 1].iter().all(|frame| frame.kind == Kind::Batch), "F-11");
         assert!(frames(&segments[1].1).iter().all(|frame| frame.kind == Kind::Batch), "F-11: {}", directory.what);
-        // The kinds 0 and 3 are nobody's yet.
+        // The kinds 0 and 3 are not assigned.
         for kind in [0, 3] {
             let refusal = damaged(&directory, |file, frame| file[frame + 3] = file[frame + 3] & 0x3F | kind << 6);
             assert!(refusal.contains("damaged at byte 4096"), "F-11: {refusal}");
@@ -394,8 +395,8 @@ fn a_sealed_segment_ends_with_a_pad_and_a_segment_in_use_does_not() {
 }
 
 #[test]
-fn a_batch_is_kafkas_and_fits_a_quarter_of_a_segment() {
-    // F-12: `Batch::read` holds each field to the rule.
+fn batch_has_kafka_format_and_fits_quarter_segment() {
+    // F-12: `Batch::read` checks each field against the rule.
     for directory in Directory::both() {
         for partition in 0..PARTITIONS {
             let segments = directory.segments("events", partition);
@@ -418,7 +419,7 @@ fn a_batch_is_kafkas_and_fits_a_quarter_of_a_segment() {
 }
 
 #[test]
-fn offsets_have_no_gaps_within_a_batch_between_batches_and_between_segments() {
+fn offsets_are_contiguous_across_batches_and_segments() {
     // F-13
     for directory in Directory::both() {
         for partition in 0..PARTITIONS {
@@ -438,7 +439,7 @@ fn offsets_have_no_gaps_within_a_batch_between_batches_and_between_segments() {
 }
 
 #[test]
-fn an_index_points_at_frames_and_is_made_anew_where_it_is_not_what_was_written() {
+fn index_points_at_frames_and_is_rebuilt_if_corrupt() {
     // F-14
     for directory in Directory::both() {
         let (segment_path, segment) = directory.segments("events", 0).remove(0);
@@ -463,30 +464,32 @@ fn an_index_points_at_frames_and_is_made_anew_where_it_is_not_what_was_written()
         assert!(!directory.segments("events", 0)[1].0.with_extension("index").exists(), "F-14: not sealed yet");
 
         let lies = |index: &mut Vec<u8>| {
-            index[24 + 2 * 24..][..8].copy_from_slice(&9_u64.to_le_bytes()); // it is the frame of offset 11
+            index[24 + 2 * 24..][..8].copy_from_slice(&9_u64.to_le_bytes()); // this entry's frame has offset 11
             let crc = crc32(&[&Header::read(&segment).generation.to_le_bytes(), &index[16..]].concat());
             index[12..16].copy_from_slice(&crc.to_le_bytes());
         };
         let broken: [(&str, &Break); 4] = [
-            ("flipped", &|index| index[24..].chunks_mut(24).for_each(|entry| entry[23] ^= 0x80)), // all times early
-            ("cut", &|index| index.truncate(30)),
+            // makes all timestamps early
+            ("flipped", &|index| index[24..].chunks_mut(24).for_each(|entry| entry[23] ^= 0x80)),
+            ("truncated", &|index| index.truncate(30)),
             ("of a later version", &|index| index[7] = b'2'),
-            ("wrong under a good checksum", &lies),
+            ("wrong but has a valid checksum", &lies),
         ];
         for (what, breaks) in broken {
             change(&path, |bytes| breaks(bytes));
             expect_found(&directory, what);
-            fs::write(&path, &index).expect("put back");
+            fs::write(&path, &index).expect("restored");
         }
         fs::remove_file(&path).expect("removed");
         expect_found(&directory, "missing");
     }
 }
 
-/// A way to spoil an index.
+/// A function that corrupts an index.
 type Break<'a> = dyn Fn(&mut Vec<u8>) + 'a;
 
-/// Every offset and time of partition 0 is found from the index, whatever state it is in.
+/// Checks that every offset of partition 0, and one timestamp, can be looked up. `index` describes the state of the
+/// index.
 fn expect_found(directory: &Directory, index: &str) {
     let broker = open(directory);
     let events = broker.topic("events").open().expect("opens");
@@ -504,7 +507,7 @@ fn expect_found(directory: &Directory, index: &str) {
 }
 
 #[test]
-fn prepared_files_are_no_part_of_the_log() {
+fn preallocated_segments_are_not_part_of_the_log() {
     // F-15
     for directory in Directory::both() {
         let partition = directory.partition("events", 0);
@@ -515,13 +518,14 @@ fn prepared_files_are_no_part_of_the_log() {
             number.and_then(|number| number.parse::<u64>().ok()).expect("F-15: spare-<number>.log");
             assert_eq!(bytes.len() as u64, SEGMENT_BYTES, "F-15: {}", directory.what);
             assert!(bytes.iter().all(|byte| *byte == 0), "F-15: {}", directory.what);
-            // Whatever lies in one, even a whole segment of this log: it is not read.
+            // The contents of a preallocated file are never read, even if they are a whole segment of this log.
             fs::copy(&directory.segments("events", 0)[0].0, path).expect("copied");
         }
         fs::write(partition.join("spare-77.log"), b"short").expect("written");
         expect_all(&directory, "F-15");
 
-        // Nor is what one held before it became a segment: its frames have another generation's tags.
+        // The old contents also stay hidden once the file becomes a segment, because their frames have another
+        // generation's tags.
         let broker = open(&directory);
         let mut producer = broker.topic("events").open().expect("opens").producer().expect("a producer");
         let mut written = contents(0).concat();
@@ -531,14 +535,18 @@ fn prepared_files_are_no_part_of_the_log() {
             written.push(OwnedRecord { value: Some(value), timestamp: NOW, ..OwnedRecord::default() });
         }
         drop((producer, broker));
-        assert_eq!(directory.segments("events", 0).len(), 5, "F-15: the test rolls into the prepared files");
+        assert_eq!(directory.segments("events", 0).len(), 5, "F-15: the test must roll into the preallocated files");
         let records = read(&open(&directory)).expect("readable").remove(&0).expect("partition 0");
-        assert!(records.into_iter().eq((0..).zip(written)), "F-15: what a spare held came back: {}", directory.what);
+        assert!(
+            records.into_iter().eq((0..).zip(written)),
+            "F-15: old contents of a preallocated file reappeared: {}",
+            directory.what
+        );
     }
 }
 
 #[test]
-fn committed_offsets_are_records_of_an_internal_topic_and_the_latest_counts() {
+fn committed_offsets_are_internal_topic_records_latest_wins() {
     // F-16
     for directory in Directory::both() {
         let segments = directory.segments("__consumer_offsets", 0);
@@ -549,7 +557,7 @@ fn committed_offsets_are_records_of_an_internal_topic_and_the_latest_counts() {
             assert_eq!(le16(&key, 0), 1, "F-16: {}", directory.what);
             let written = (le16(&value, 0), value.len());
             if directory.what == Directory::GOLDEN {
-                assert_eq!(written, (1, 10), "F-16: version 1 had an offset and no more");
+                assert_eq!(written, (1, 10), "F-16: version 1 stores only the offset");
             } else {
                 assert_eq!(written, (2, 22), "F-16: {}", directory.what);
                 assert_eq!(le32(&value, 10), u32::MAX, "F-16: no epoch");
@@ -562,13 +570,13 @@ fn committed_offsets_are_records_of_an_internal_topic_and_the_latest_counts() {
             records += 1;
         }
         assert_eq!(committed, BTreeMap::from([(0, COMMITTED[0]), (1, COMMITTED[1])]), "F-16: {}", directory.what);
-        assert_eq!(records, 3, "F-16: one of them was said twice");
+        assert_eq!(records, 3, "F-16: one partition was committed twice");
     }
 }
 
 #[test]
-fn committed_offsets_of_version_2_are_read_with_all_that_was_noted_and_not_where_they_were_taken_out() {
-    // F-16, on a file that is never written again: behind the records of version 1, of which one holds.
+fn v2_offsets_keep_metadata_and_deletions() {
+    // F-16, on a golden file. Its version 2 records follow version 1 records, one of which is still current.
     let directory = Directory::golden_with_offsets();
     let clock = headwater::time::Clock::manual(headwater::Timestamp(NOW.0 + 99));
     let broker = Broker::builder().data_dir(directory.path()).min_free_bytes(0).clock(clock).open().expect("opens");
@@ -577,10 +585,10 @@ fn committed_offsets_of_version_2_are_read_with_all_that_was_noted_and_not_where
     assert_eq!((first.offset, &*first.metadata, first.leader_epoch), (9, golden::NOTE, None), "F-16: version 2");
     assert_eq!(first.committed_at, golden::LATER, "F-16: version 2");
     assert_eq!((second.offset, &*second.metadata), (COMMITTED[1], ""), "F-16: version 1");
-    assert_eq!(second.committed_at.0, NOW.0 + 99, "F-16: version 1 does not say when");
-    assert_eq!(broker.groups().expect("readable").len(), 1, "F-16: the other one was deleted");
+    assert_eq!(second.committed_at.0, NOW.0 + 99, "F-16: version 1 has no commit time");
+    assert_eq!(broker.groups().expect("readable").len(), 1, "F-16: the other group was deleted");
 
-    // Written on, and read again.
+    // Commit again, reopen and read.
     broker.group(GROUP).set_offsets(&[(second.partition.clone(), 2)], "again").expect("set");
     broker.close(Duration::from_secs(60)).expect("closed");
     let offsets = open(&directory).group(GROUP).offsets().expect("readable");
@@ -588,15 +596,16 @@ fn committed_offsets_of_version_2_are_read_with_all_that_was_noted_and_not_where
 }
 
 #[test]
-fn a_record_of_offsets_of_a_later_version_is_refused_as_that() {
-    // F-18: the version of the first record's value, with the checksums made to fit.
+fn offset_record_of_later_version_is_rejected() {
+    // F-18: change the version in the first record's value, and recompute the checksums.
     let directory = Directory::golden();
     let (path, file) = directory.segments("__consumer_offsets", 0).remove(0);
     let (frame, batch) = batches(&file).remove(0);
     let value = batch.records[0].value.clone().expect("F-16: a value");
     change(&path, |bytes| {
         let batch = &mut bytes[frame.payload.clone()];
-        let at = batch.windows(value.len()).position(|window| window == value).expect("F-16: it is in there");
+        let at =
+            batch.windows(value.len()).position(|window| window == value).expect("F-16: the batch contains the value");
         batch[at] = 7;
         let sum = bytes::crc32c(&batch[21..]);
         batch[17..21].copy_from_slice(&sum.to_be_bytes());
@@ -613,8 +622,8 @@ fn a_record_of_offsets_of_a_later_version_is_refused_as_that() {
 
 // ── F-17: recovery ──
 
-/// Leaves partition 0 of `events` as a session does that had it open and knew no more than its first segment's
-/// start to be on the disk.
+/// Rewrites the control file of `events` partition 0, so that the recovery point is the start of the first segment.
+/// `left` is the shutdown state to store.
 fn leave_open(directory: &Directory, left: u8, boot_id: u128) {
     change(&directory.partition("events", 0).join("control"), |file| {
         let newest = Control::read(file).remove(0);
@@ -631,7 +640,7 @@ fn report(directory: &Directory) -> RecoveryReport {
 const ANOTHER_BOOT: u128 = 0x1234;
 
 #[test]
-fn after_a_power_cut_the_first_frame_that_is_not_whole_is_cut_and_zeroed() {
+fn power_cut_truncates_and_zeroes_first_incomplete_frame() {
     // F-17
     let directory = Directory::golden();
     leave_open(&directory, 0, ANOTHER_BOOT);
@@ -642,12 +651,12 @@ fn after_a_power_cut_the_first_frame_that_is_not_whole_is_cut_and_zeroed() {
     assert_eq!((report.ended, report.end_offset), (Ended::MachineDied, contents(0).concat().len() as u64));
     let torn = report.torn.expect("F-17: a torn tail");
     assert_eq!((torn.position, torn.segments_removed), (end as u64, 0), "{torn:?}");
-    assert!(fs::read(&path).expect("there") == file, "F-17: the tail does not read as zeros");
+    assert!(fs::read(&path).expect("exists") == file, "F-17: the tail does not read as zeros");
     expect_all(&directory, "F-17");
 }
 
 #[test]
-fn after_a_power_cut_segments_behind_the_cut_go_with_it() {
+fn power_cut_quarantines_segments_after_the_truncation() {
     // F-17
     let directory = Directory::golden();
     leave_open(&directory, 0, ANOTHER_BOOT);
@@ -657,36 +666,39 @@ fn after_a_power_cut_segments_behind_the_cut_go_with_it() {
     let report = report(&directory);
     let torn = report.torn.expect("F-17: a torn tail");
     assert_eq!((report.end_offset, torn.position, torn.segments_removed), (3, third.position as u64, 1));
-    assert!(!segments[1].0.exists(), "F-17: a segment behind the cut is there");
+    assert!(!segments[1].0.exists(), "F-17: a segment after the truncation point remains");
     let [rest, next] = &*report.quarantined else { panic!("F-17: {:?}", report.quarantined) };
     let copy = fs::read(&rest.path).expect("F-17: a copy");
     assert!(copy[..FIRST_FRAME] == segments[0].1[..FIRST_FRAME] && copy[third.end..] == segments[0].1[third.end..]);
     assert!(fs::read(&next.path).expect("F-17: a copy") == segments[1].1, "F-17: the copy of a whole segment");
     let left = read(&open(&directory)).expect("readable").remove(&0).expect("partition 0");
-    assert!(left.into_iter().eq((0..).zip(contents(0).concat()).take(3)), "F-17: what lies before the cut");
+    assert!(
+        left.into_iter().eq((0..).zip(contents(0).concat()).take(3)),
+        "F-17: the records before the truncation point"
+    );
 }
 
 #[test]
-fn what_was_known_to_be_on_the_disk_is_damage_and_never_cut() {
+fn corruption_before_recovery_point_is_reported_not_truncated() {
     // F-17
     let directory = Directory::golden();
     let (path, file) = directory.segments("events", 0).remove(0);
     let third = batches(&file).remove(3).0;
     change(&path, |bytes| bytes[third.payload.start + 70] ^= 1);
     let before = directory.snapshot();
-    let refusal = read(&open(&directory)).expect_err("F-17: damage");
+    let refusal = read(&open(&directory)).expect_err("F-17: corruption");
     let Error::Damaged(damage) = &refusal else { panic!("{refusal}") };
     assert_eq!((damage.from, damage.to, damage.position), (3, 6, third.position as u64), "{damage}");
-    assert!(directory.snapshot() == before, "F-17: a damaged log was changed");
+    assert!(directory.snapshot() == before, "F-17: a corrupt log was modified");
 
     let skip = Broker::builder().data_dir(directory.path()).min_free_bytes(0).on_damage(OnDamage::Skip);
     let rest = read(&skip.open().expect("opens")).expect("readable").remove(&0).expect("partition 0");
     let expected = (0..).zip(contents(0).concat()).filter(|(offset, _)| !(3..6).contains(offset));
-    assert!(rest.into_iter().eq(expected), "F-17: all but the damaged batch");
+    assert!(rest.into_iter().eq(expected), "F-17: all but the corrupt batch");
 }
 
 #[test]
-fn after_a_failed_sync_the_walk_begins_at_the_recovery_point() {
+fn scan_starts_at_recovery_point_after_failed_fsync() {
     // F-17
     let directory = Directory::golden();
     leave_open(&directory, 2, ANOTHER_BOOT);
@@ -697,9 +709,9 @@ fn after_a_failed_sync_the_walk_begins_at_the_recovery_point() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn after_the_death_of_the_process_alone_everything_committed_is_there() {
+fn process_death_keeps_every_appended_record() {
     // F-17
-    let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("Linux says which boot this is");
+    let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("read the boot ID");
     let boot_id = u128::from_str_radix(&boot_id.trim().replace('-', ""), 16).expect("hexadecimal digits");
     let directory = Directory::golden();
     leave_open(&directory, 0, boot_id);
@@ -709,12 +721,12 @@ fn after_the_death_of_the_process_alone_everything_committed_is_there() {
     let report = report(&directory);
     assert_eq!(report.ended, Ended::ProcessDied);
     assert_eq!(report.torn.map(|torn| torn.position), Some(end as u64));
-    assert!(fs::read(&path).expect("there") == file, "F-17: the tail does not read as zeros");
+    assert!(fs::read(&path).expect("exists") == file, "F-17: the tail does not read as zeros");
     expect_all(&directory, "F-17");
 }
 
 #[test]
-fn a_log_begins_where_its_control_file_says_also_within_a_batch() {
+fn log_start_follows_control_file_even_inside_batch() {
     // F-5, F-13, F-17
     let mut expected: Vec<_> = (0..).zip(contents(0).concat()).collect();
     let batch = contents(0).iter().take(3).map(Vec::len).sum::<usize>() as u64;
@@ -741,7 +753,7 @@ fn a_log_begins_where_its_control_file_says_also_within_a_batch() {
 // ── F-18: versions ──
 
 #[test]
-fn a_later_version_of_meta_is_refused_unread() {
+fn meta_of_later_version_is_rejected_unmodified() {
     // F-18
     let directory = Directory::golden();
     let later = "headwater meta 3\nsomething that version 2 has never heard of\n";
@@ -753,8 +765,8 @@ fn a_later_version_of_meta_is_refused_unread() {
 }
 
 #[test]
-fn a_later_version_of_a_control_file_is_refused_unread() {
-    // F-18: whether it says what version 1 might say, too, or a way to be left that version 1 does not know.
+fn control_file_of_later_version_is_rejected_unmodified() {
+    // F-18: with a shutdown state that version 1 knows, and with one that it does not.
     for left in [1, 77] {
         let directory = Directory::golden();
         change(&directory.partition("events", 0).join("control"), |file| {
@@ -770,8 +782,8 @@ fn a_later_version_of_a_control_file_is_refused_unread() {
 }
 
 #[test]
-fn a_later_version_of_a_segment_is_refused_unread_the_last_one_at_open_and_others_when_read() {
-    // F-18
+fn segment_of_later_version_is_rejected_unmodified() {
+    // F-18: the last segment is rejected when the topic is opened, and the others when they are read.
     for (at, is_last) in [(1, true), (0, false)] {
         let directory = Directory::golden();
         change(&directory.segments("events", 0)[at].0, |file| {
@@ -793,7 +805,8 @@ fn expect_version_2(refusal: &Error, file: &str) {
     assert!(name(path).ends_with(file), "{}", path.display());
 }
 
-/// Changes the first frame of partition 0, sees to it that its own checksum holds, and says how reading is refused.
+/// Changes the first frame of partition 0 and recomputes its checksum. Returns the resulting read error's message, and
+/// restores the file.
 fn damaged(directory: &Directory, changes: impl Fn(&mut [u8], usize)) -> String {
     let (path, whole) = directory.segments("events", 0).remove(0);
     change(&path, |file| {
@@ -808,31 +821,32 @@ fn damaged(directory: &Directory, changes: impl Fn(&mut [u8], usize)) -> String 
     });
     let refusal = read(&open(directory)).expect_err("a frame was changed");
     assert!(refusal.is_damaged(), "{refusal}");
-    fs::write(path, whole).expect("put back");
+    fs::write(path, whole).expect("restored");
     refusal.to_string()
 }
 
-/// Makes the golden directory: `HEADWATER_BLESS=1 cargo test --test compat -- --ignored`, once for each version.
+/// Generates the golden directory. Run `HEADWATER_BLESS=1 cargo test --test compat -- --ignored` once per format
+/// version.
 #[test]
-#[ignore = "makes the golden directory"]
+#[ignore = "generates the golden directory"]
 fn bless() {
     if std::env::var_os("HEADWATER_BLESS").is_some() {
         golden::bless();
     }
 }
 
-/// The same for the log of offsets of version 2.
+/// Generates the golden files for version 2 of the offsets topic. Needs `HEADWATER_BLESS=1`.
 #[test]
-#[ignore = "makes golden files"]
+#[ignore = "generates golden files"]
 fn bless_offsets() {
     if std::env::var_os("HEADWATER_BLESS").is_some() {
         golden::bless_offsets();
     }
 }
 
-/// The same for a compacted partition.
+/// Generates the golden files for a compacted partition. Needs `HEADWATER_BLESS=1`.
 #[test]
-#[ignore = "makes golden files"]
+#[ignore = "generates golden files"]
 fn bless_compacted() {
     if std::env::var_os("HEADWATER_BLESS").is_some() {
         compacted::bless();

@@ -1,8 +1,8 @@
-//! Random operations of the public API against a plain model: a `Vec` a partition and a map of committed offsets.
+//! Random operations on the public API, checked against a simple model: one `Vec` per partition and a map of committed
+//! offsets.
 //!
-//! What fails here in the field: two features that are right by themselves and wrong one after the other. After each
-//! step the broker is asked for everything the model knows. A seed that fails is printed; `HEADWATER_MODEL_SEED=n`
-//! runs that one alone.
+//! The test finds features that work separately but fail in sequence. After each step, the broker's state is compared
+//! with the model. A failing seed is printed, and `HEADWATER_MODEL_SEED=n` runs only that seed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -17,12 +17,12 @@ use headwater::{
 const PARTITIONS: usize = 3;
 const STEPS: usize = 250;
 const GROUP: &str = "readers";
-/// So long that nothing waits for its end.
+/// A linger time so long that it never expires during the test.
 const FOR_EVER: Duration = Duration::from_secs(100_000);
 const PATIENCE: Duration = Duration::from_secs(60);
 
 #[test]
-fn a_broker_in_memory_does_what_the_model_says() {
+fn in_memory_broker_matches_model() {
     for seed in seeds(0..12) {
         println!("seed {seed}");
         run(seed, Home::Machine(Simulated::memory()));
@@ -30,7 +30,7 @@ fn a_broker_in_memory_does_what_the_model_says() {
 }
 
 #[test]
-fn a_broker_on_a_simulated_machine_does_what_the_model_says_over_kills_and_power_cuts() {
+fn simulated_broker_matches_model_across_crashes() {
     for seed in seeds(100..124) {
         println!("seed {seed}");
         run(seed, Home::Machine(Simulated::new(seed)));
@@ -38,7 +38,7 @@ fn a_broker_on_a_simulated_machine_does_what_the_model_says_over_kills_and_power
 }
 
 #[test]
-fn a_broker_on_a_disk_does_what_the_model_says() {
+fn on_disk_broker_matches_model() {
     for seed in seeds(200..203) {
         println!("seed {seed}");
         let dir = tempfile::tempdir().expect("a directory");
@@ -53,13 +53,13 @@ fn seeds(usual: Range<u64>) -> Vec<u64> {
     }
 }
 
-/// Where the broker lives, over all its sessions.
+/// The storage that the broker uses for all of its sessions.
 enum Home {
     Machine(Simulated),
     Disk(PathBuf),
 }
 
-/// What a session can end with.
+/// The way in which a session ends.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum End {
     Close,
@@ -68,16 +68,17 @@ enum End {
     Crash,
 }
 
-/// What should be there.
+/// The expected state of the broker.
 #[derive(Default)]
 struct Model {
     /// Values by partition and offset.
     log: [Vec<Vec<u8>>; PARTITIONS],
-    /// Up to here at least it is on the disk.
+    /// For each partition, a lower bound on the number of durable records.
     durable: [usize; PARTITIONS],
-    /// Taken by `send_nowait`, held back, in order.
+    /// Records accepted by `send_nowait` that are still lingering in the producer, in order.
     held: [Vec<Vec<u8>>; PARTITIONS],
-    /// Batches are numbered: the last number, those that are held, and the first offsets of those that were sent.
+    /// The last batch number assigned. `holding` has the number of each partition's lingering batch, and `bases` the
+    /// base offset of each batch that was sent.
     batch: u64,
     holding: [u64; PARTITIONS],
     bases: BTreeMap<u64, u64>,
@@ -86,7 +87,7 @@ struct Model {
 }
 
 impl Model {
-    /// What is held for a partition goes into the log.
+    /// Moves a partition's lingering records to the log.
     fn submit(&mut self, partition: usize) {
         let held = std::mem::take(&mut self.held[partition]);
         if !held.is_empty() {
@@ -103,19 +104,19 @@ impl Model {
         self.log[partition].len() as u64
     }
 
-    /// A ticket says where its record is.
+    /// Waits for a send and checks the offset that it returns.
     fn check(&self, taken: Taken, what: &str) {
         let Taken { ticket, partition, batch, index } = taken;
         let expected = self.bases.get(&batch).map(|base| base + index as u64);
         let offset = ticket.wait().map_err(|refused| refused.error);
-        assert_eq!(Some(offset.expect(what)), expected, "{what}: a ticket of partition {partition}");
+        assert_eq!(Some(offset.expect(what)), expected, "{what}: a send to partition {partition}");
     }
 
     fn sync(&mut self, partition: usize) {
         self.durable[partition] = self.log[partition].len();
     }
 
-    /// A consumer of the group begins anew.
+    /// Resets the positions to the committed offsets, as for a new consumer in the group.
     fn rejoin(&mut self) {
         for partition in 0..PARTITIONS {
             self.position[partition] = self.committed.get(&partition).copied().unwrap_or(0);
@@ -123,7 +124,7 @@ impl Model {
     }
 }
 
-/// A broker that is open, and what was made from it. Fields drop in this order.
+/// An open broker and its handles. Fields drop in this order.
 struct Session {
     tickets: VecDeque<Taken>,
     consumer: Consumer,
@@ -133,7 +134,7 @@ struct Session {
     broker: Broker,
 }
 
-/// A ticket, and which record of which batch it is for.
+/// A pending send, with the batch number and the index of its record.
 struct Taken {
     ticket: Ticket,
     partition: usize,
@@ -144,7 +145,7 @@ struct Taken {
 struct Random(u64);
 
 impl Random {
-    /// splitmix64.
+    /// Returns the next number of the splitmix64 sequence.
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let x = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -156,7 +157,8 @@ impl Random {
         (self.next() % end as u64) as usize
     }
 
-    /// Mostly small, some beyond what is stored through a map, some that fill a segment soon.
+    /// Returns a value. Most are small; some are too large for the memory-mapped write path, and fill a segment
+    /// quickly.
     fn value(&mut self, number: usize) -> Vec<u8> {
         let len = [0, 10, 100, 700, 1_500, 9_000][self.below(6)];
         let mut value = format!("{number}:").into_bytes();
@@ -234,7 +236,7 @@ fn send(session: &mut Session, model: &mut Model, random: &mut Random, sent: &mu
     let expected = if is_synced {
         model.end(partition)
     } else {
-        // The producer that holds records: those come first.
+        // This producer may have lingering records, which are appended first.
         model.submit(partition);
         model.end(partition)
     };
@@ -249,7 +251,7 @@ fn send(session: &mut Session, model: &mut Model, random: &mut Random, sent: &mu
 
 fn send_nowait(session: &mut Session, model: &mut Model, random: &mut Random, sent: &mut usize) {
     let (partition, value) = (random.below(PARTITIONS), random.value(*sent));
-    // Held back only as long as the batch is not full: the model does not count bytes, so it is kept well below.
+    // A batch lingers only until it is full. The model does not track batch sizes, so stay well below the limit.
     if model.held[partition].iter().map(Vec::len).sum::<usize>() + value.len() > 10_000 {
         return;
     }
@@ -258,14 +260,14 @@ fn send_nowait(session: &mut Session, model: &mut Model, random: &mut Random, se
     model.held[partition].push(value);
     let index = model.held[partition].len() - 1;
     if index == 0 {
-        // Numbers are given once: each partition's batches have their own.
+        // Batch numbers are unique across all partitions.
         model.batch += 1;
         model.holding[partition] = model.batch;
     }
     session.tickets.push_back(Taken { ticket, partition, batch: model.holding[partition], index });
 }
 
-/// Waits for the oldest ticket, which sends its batch if that is held, and no other.
+/// Waits for the oldest pending send. This sends its batch if the batch is lingering, but no other batch.
 fn wait(session: &mut Session, model: &mut Model, what: &str) {
     let Some(taken) = session.tickets.pop_front() else { return };
     if !model.bases.contains_key(&taken.batch) {
@@ -299,7 +301,7 @@ fn poll(session: &mut Session, model: &mut Model, random: &mut Random, what: &st
     let commits = random.below(2) == 0;
     let Some(batch) = session.consumer.poll(Duration::ZERO).expect(what) else {
         for partition in 0..PARTITIONS {
-            assert_eq!(model.position[partition], model.end(partition), "{what}: nothing was lent");
+            assert_eq!(model.position[partition], model.end(partition), "{what}: the poll returned no records");
         }
         return;
     };
@@ -316,7 +318,7 @@ fn poll(session: &mut Session, model: &mut Model, random: &mut Random, what: &st
         batch.commit().expect(what);
         for partition in touched {
             model.committed.insert(partition, model.position[partition]);
-            // The records are made as safe as the commit.
+            // A commit also makes the committed records durable.
             let position = model.position[partition] as usize;
             model.durable[partition] = model.durable[partition].max(position);
         }
@@ -347,7 +349,7 @@ fn reopen(session: Session, home: &mut Home, model: &mut Model, end: End, random
         }
         End::Drop => {
             model.submit_all();
-            // In the order that a careless program may have.
+            // Drop the broker before its handles, as a careless application might.
             drop(broker);
             drop(topic);
             if random.below(2) == 0 {
@@ -359,11 +361,11 @@ fn reopen(session: Session, home: &mut Home, model: &mut Model, end: End, random
             }
         }
         End::Kill | End::Crash => {
-            let Home::Machine(fs) = home else { unreachable!("a disk is not killed here") };
+            let Home::Machine(fs) = home else { unreachable!("only simulated storage is killed or crashed") };
             let next = if end == End::Kill { fs.kill() } else { fs.crash(random.next()) };
             model.held = Default::default();
             *fs = next;
-            // The dead process's handles lead to the machine that it died on.
+            // The old handles still refer to the old simulated disk, so dropping them does not affect the new one.
             drop((tickets, consumer, synced, appended, topic, broker));
         }
     }
@@ -383,7 +385,7 @@ fn reopen(session: Session, home: &mut Home, model: &mut Model, end: End, random
         let is_as_expected = match end {
             End::Close => report.ended == Ended::Closed && report.torn.is_none(),
             End::Crash => true,
-            // Nothing may have been appended since the last clean end.
+            // The report may still say `Closed` if nothing was appended since the last clean shutdown.
             End::Drop | End::Kill => report.torn.is_none() && report.ended != Ended::MachineDied,
         };
         assert!(is_as_expected && report.skipped.is_empty(), "{what}: {end:?}: {report:?}");
@@ -393,7 +395,7 @@ fn reopen(session: Session, home: &mut Home, model: &mut Model, end: End, random
     next
 }
 
-/// What can be asked without reading.
+/// Compares offsets, positions, commits, lag and a few random records with the model.
 fn compare(session: &Session, model: &Model, random: &mut Random, what: &str) {
     let Session { consumer, topic, .. } = session;
     let metrics = topic.metrics();
@@ -409,7 +411,7 @@ fn compare(session: &Session, model: &Model, random: &mut Random, what: &str) {
         lag += end - position;
         let durable = metrics.durable_end;
         assert_eq!(metrics.log_end, end, "{what}: partition {partition}");
-        assert!(durable <= end, "{what}: partition {partition} is durable to {durable} and ends at {end}");
+        assert!(durable <= end, "{what}: partition {partition} has flushed offset {durable} beyond its end {end}");
     }
     assert_eq!(consumer.lag(), lag, "{what}");
     let partition = random.below(PARTITIONS);
@@ -417,7 +419,7 @@ fn compare(session: &Session, model: &Model, random: &mut Random, what: &str) {
     compare_from(topic, model, partition, from, 5, what);
 }
 
-/// Everything, record by record.
+/// Compares every record with the model.
 fn compare_all(topic: &Topic, model: &Model, what: &str) {
     (0..PARTITIONS).for_each(|partition| compare_from(topic, model, partition, 0, usize::MAX, what));
     let mut durable = topic.consumer(Start::Earliest).visibility(Visibility::Durable).build().expect(what);
@@ -428,7 +430,7 @@ fn compare_all(topic: &Topic, model: &Model, what: &str) {
     }
 }
 
-/// Some records of one partition.
+/// Compares at least `count` records of one partition with the model, from offset `from`, or all that remain.
 fn compare_from(topic: &Topic, model: &Model, partition: usize, from: usize, count: usize, what: &str) {
     let mut reader = topic.consumer(Start::Earliest).max_poll_records(count.min(500)).build().expect(what);
     for other in 0..PARTITIONS {

@@ -91,7 +91,11 @@ fn nodes_can_leave_except_the_last_one() {
     }
     sent(&orders, 10..20);
     assert_eq!(numbers(&nodes[0], "orders", 20), (0..20).collect::<Vec<_>>());
-    let refused = nodes[0].cluster().expect("a cluster").leave(Duration::from_secs(60)).expect_err("the last member cannot leave");
+    let refused = nodes[0]
+        .cluster()
+        .expect("a cluster")
+        .leave(Duration::from_secs(60))
+        .expect_err("the last member cannot leave");
     assert!(matches!(refused, Error::InvalidConfig { .. }), "{refused}");
 }
 
@@ -99,7 +103,8 @@ fn nodes_can_leave_except_the_last_one() {
 fn oversized_batch_is_rejected_without_blocking_others() {
     let seeds = addresses(3);
     let nodes: Vec<_> = NAMES.iter().zip(&seeds).map(|(name, address)| open(name, address, &seeds)).collect();
-    let orders = nodes[0].topic("orders").segment_bytes(64 << 20).max_message_bytes(12 << 20).create().expect("created");
+    let orders =
+        nodes[0].topic("orders").segment_bytes(64 << 20).max_message_bytes(12 << 20).create().expect("created");
     let mut producer = orders.producer().expect("a producer");
     let long = vec![7; 9 << 20];
     let refused = producer.send(Record::new(&long)).expect_err("the record is too large to replicate");
@@ -182,7 +187,10 @@ fn forced_new_cluster_stays_separate_from_old_cluster() {
     assert_eq!(numbers(&left, "orders", 110), (0..110).collect::<Vec<_>>());
     until("the node to be the only member", || status(&left).members.iter().map(|member| &*member.name).eq(["c"]));
     left.close(Duration::from_secs(10)).expect("closed");
-    assert!(matches!(recover(&lost), Err(Error::InvalidConfig { .. })), "repeating the recovery would create another cluster");
+    assert!(
+        matches!(recover(&lost), Err(Error::InvalidConfig { .. })),
+        "repeating the recovery would create another cluster"
+    );
 
     // A node of the old cluster restarts, and a new node joins.
     let left = open_at("c", &seeds[2], &seeds[2..3], dirs[2].path());
@@ -191,7 +199,10 @@ fn forced_new_cluster_stays_separate_from_old_cluster() {
     assert_eq!(numbers(&new, "orders", 110).len(), 110);
     until("two members", || status(&left).shards.iter().all(|shard| shard.voters.len() == 2));
     assert_ne!(status(&old).cluster, status(&left).cluster);
-    assert!(status(&left).members.iter().map(|member| &*member.name).eq(["c", "d"]), "a node of the old cluster has joined");
+    assert!(
+        status(&left).members.iter().map(|member| &*member.name).eq(["c", "d"]),
+        "a node of the old cluster has joined"
+    );
 }
 
 #[test]
@@ -280,7 +291,8 @@ fn cluster_directory_rejects_standalone_broker_but_allows_inspection() {
     assert!(matches!(&refused, Error::MemberDirectory { path } if path == dir.path()), "{refused}");
     let directory = Directory::open(dir.path()).expect("open for inspection");
     let orders = directory.partitions().into_iter().find(|partition| partition.topic.as_str() == "orders");
-    let report = directory.read(&orders.expect("the partition is listed"), |_| ControlFlow::Continue(())).expect("read");
+    let report =
+        directory.read(&orders.expect("the partition is listed"), |_| ControlFlow::Continue(())).expect("read");
     assert_eq!((report.records, report.damaged), (10, 0));
     let node = open_at("a", &seeds[0], &seeds, dir.path());
     assert_eq!(numbers(&node, "orders", 10), (0..10).collect::<Vec<_>>());

@@ -429,7 +429,9 @@ fn leader_steps_down_after_background_fsync_failure() {
     let leader = status(&nodes[0]).leader_of(&topic, 0).expect("a leader");
     let at = nodes.iter().position(|node| status(node).node == Some(leader)).expect("a member");
     topic.producer().expect("a producer").send(Record::new("first")).expect("sent");
-    until("the leader to store the record", || nodes[at].topic("orders").open().is_ok_and(|its| its.metrics()[0].log_end == 1));
+    until("the leader to store the record", || {
+        nodes[at].topic("orders").open().is_ok_and(|its| its.metrics()[0].log_end == 1)
+    });
     machines.disks[at].on_operation(|disk, operation| {
         if operation.kind == OpKind::SyncData
             && operation.path.extension() == Some("log".as_ref())

@@ -86,7 +86,8 @@ impl Three {
         for offset in offsets.clone() {
             producer.send(Record::new(&value(offset)).key(&offset.to_be_bytes())).expect("sent");
         }
-        let has = |at: usize| self.nodes[at].is_none() || self.orders(at).offsets(0).expect("exists").end == offsets.end;
+        let has =
+            |at: usize| self.nodes[at].is_none() || self.orders(at).offsets(0).expect("exists").end == offsets.end;
         until("all nodes to have the records", || (0..3).all(has));
     }
 
@@ -256,7 +257,9 @@ fn leader_that_cannot_repair_leaves_isr_and_transfers_leadership() {
     until("another leader", || status(other).leader_of(&orders, 0).is_some_and(|now| Some(now) != leader));
     until("the node to be out of sync in that shard only", || in_sync() == 1);
     three.disks[at].heal();
-    until("the node to be in sync and leading again", || in_sync() == 2 && status(other).leader_of(&orders, 0) == leader);
+    until("the node to be in sync and leading again", || {
+        in_sync() == 2 && status(other).leader_of(&orders, 0) == leader
+    });
 }
 
 #[test]
@@ -296,7 +299,9 @@ fn tombstone_is_kept_while_a_replica_is_down() {
     three.orders(0).producer().expect("a producer").send(Record::tombstone(&5_u64.to_be_bytes())).expect("sent");
     three.send(RECORDS + 1..100);
     three.open(0, |cluster| cluster);
-    until("the ISR to shrink", || status(three.node(0)).shards.iter().filter(|shard| shard.in_sync == [1, 2]).count() == 2);
+    until("the ISR to shrink", || {
+        status(three.node(0)).shards.iter().filter(|shard| shard.in_sync == [1, 2]).count() == 2
+    });
     (0..3).for_each(|_| assert!(three.has_tombstone_after_compaction(&[0])));
     three.open(2, |cluster| cluster);
     until("the tombstone to be removed", || !three.has_tombstone_after_compaction(&[0]));
@@ -359,7 +364,9 @@ fn power_cut_during_repair_leaves_old_or_new_segment() {
     three.flip(2, &value(HIT));
     let (mut reader, images) = (three.reader(2), Arc::new(Mutex::new(Vec::new())));
     let theirs = Arc::clone(&images);
-    three.disks[2].on_operation(move |disk, _| theirs.lock().expect("the lock is not poisoned").push(disk.crash(disk.operations())));
+    three.disks[2].on_operation(move |disk, _| {
+        theirs.lock().expect("the lock is not poisoned").push(disk.crash(disk.operations()))
+    });
     read(&mut reader, RECORDS);
     three.disks[2].on_operation(|_, _| ());
     let mut images = std::mem::take(&mut *images.lock().expect("the lock is not poisoned"));

@@ -129,10 +129,13 @@ fn isolated_node_denies_access_after_max_auth_staleness() {
     nodes[0].acls().add([may_read(&shop)]).expect("added");
     until("the ACL", || nodes[2].acls().list().expect("listed").len() == 1);
     let theirs = nodes[2].as_principal(shop.clone()).expect("a handle");
-    let mut reader = theirs.topic("orders").open().expect("allowed").consumer(Start::Earliest).build().expect("allowed");
+    let mut reader =
+        theirs.topic("orders").open().expect("allowed").consumer(Start::Earliest).build().expect("allowed");
 
     drop(nodes.drain(..2));
-    until("the cached ACLs to expire", || reader.poll(Duration::ZERO).is_err_and(|error| error.kind() == "out_of_touch"));
+    until("the cached ACLs to expire", || {
+        reader.poll(Duration::ZERO).is_err_and(|error| error.kind() == "out_of_touch")
+    });
     nodes[0].topic("orders").open().expect("the application itself is not subject to ACLs");
     let back = node(0, &seeds, dirs[0].path());
     until("the node to regain its quorum", || reader.poll(Duration::ZERO).is_ok());

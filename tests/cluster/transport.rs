@@ -40,7 +40,11 @@ fn batch_slower_than_election_timeout_is_replicated() {
     let before = status(&nodes[0]).shards.remove(0);
     orders.producer().expect("a producer").send(Record::new(&vec![7; 4 << 20])).expect("sent");
     let after = status(&nodes[0]).shards.remove(0);
-    assert_eq!((after.term, after.last), (before.term, before.last + 1), "there was an election, or the batch was proposed again");
+    assert_eq!(
+        (after.term, after.last),
+        (before.term, before.last + 1),
+        "there was an election, or the batch was proposed again"
+    );
 }
 
 /// Heartbeats from a leader without a quorum must not count as contact with a quorum.

@@ -34,7 +34,9 @@ fn cluster_client_shares_topics_and_groups_with_nodes() {
     let gone = remote.topic("gone").open().expect("exists");
     let mut reader = gone.consumer(Start::Earliest).build().expect("a reader");
     nodes[1].delete_topic("gone").expect("deleted");
-    until("the consumer to see the deletion", || matches!(reader.poll(Duration::from_secs(1)), Err(Error::TopicDeleted { .. })));
+    until("the consumer to see the deletion", || {
+        matches!(reader.poll(Duration::from_secs(1)), Err(Error::TopicDeleted { .. }))
+    });
 
     // Records that the group committed through the client are not delivered again on a node.
     let billing = |broker: &Broker| broker.consumer("billing", Start::Earliest).topics(["orders"]).build();
@@ -57,7 +59,9 @@ fn cluster_client_shares_topics_and_groups_with_nodes() {
     assert_eq!(orders.delete_records_before(0, first.end).expect("deleted"), first.end);
     let refused = orders.delete_records_before(0, first.end + 1).expect_err("the offset is past the log end");
     assert!(matches!(refused, Error::OffsetOutOfRange { .. }), "{refused}");
-    until("the open consumer to get an out-of-range error", || matches!(reader.poll(Duration::ZERO), Err(Error::OffsetOutOfRange { .. })));
+    until("the open consumer to get an out-of-range error", || {
+        matches!(reader.poll(Duration::ZERO), Err(Error::OffsetOutOfRange { .. }))
+    });
     let refused = orders.consumer(Start::Offset(first.end + 7)).build().expect_err("the offset is past the log end");
     assert!(matches!(refused, Error::OffsetOutOfRange { .. }), "{refused}");
 }
@@ -74,7 +78,11 @@ fn cluster_client_is_not_a_member_and_rejects_member_operations() {
         cluster.leave(Duration::from_secs(1)).expect_err("a client cannot leave"),
         remote.queue("mailers").topic("orders").build().map(drop).expect_err("a client has no queues"),
         remote.listen("127.0.0.1:0").map(drop).expect_err("a client cannot listen"),
-        orders.producer_builder().build_idempotent("loader").map(drop).expect_err("a client has no idempotent producers"),
+        orders
+            .producer_builder()
+            .build_idempotent("loader")
+            .map(drop)
+            .expect_err("a client has no idempotent producers"),
     ];
     for refused in refused {
         assert!(matches!(refused, Error::Unsupported { .. }), "{refused}");

@@ -1,6 +1,6 @@
-//! The format read by hand: a second reader, written after `src/docs/format.md` and not after the crate's code.
+//! An independent reader of the storage format, written from `src/docs/format.md` and not from the crate's code.
 //!
-//! It panics on whatever breaks a rule, and says which.
+//! It panics on any violation of a rule, and names the rule.
 
 use std::ops::Range;
 
@@ -35,12 +35,12 @@ fn be64(bytes: &[u8], at: usize) -> i64 {
     i64::from_be_bytes(bytes[at..at + 8].try_into().expect("8 bytes"))
 }
 
-/// CRC-32 as in zip and Ethernet (F-1), bit by bit.
+/// Computes the CRC-32 of zip and Ethernet (F-1), bit by bit.
 pub(crate) fn crc32(bytes: &[u8]) -> u32 {
     crc(0xEDB8_8320, bytes)
 }
 
-/// CRC-32C, Castagnoli's (F-1), bit by bit.
+/// Computes the CRC-32C (Castagnoli) checksum (F-1), bit by bit.
 pub(crate) fn crc32c(bytes: &[u8]) -> u32 {
     crc(0x82F6_3B78, bytes)
 }
@@ -65,7 +65,7 @@ pub(crate) struct Control {
 }
 
 impl Control {
-    /// Reads the two slots; the newer one first.
+    /// Returns the non-empty slots of a control file, the newer one first.
     pub(crate) fn read(file: &[u8]) -> Vec<Self> {
         assert_eq!(file.len(), 2 * SLOT, "F-5: a control file is two slots");
         let mut slots: Vec<_> = [0, SLOT].into_iter().filter_map(|at| Self::slot(&file[at..at + SLOT])).collect();
@@ -95,7 +95,7 @@ impl Control {
         })
     }
 
-    /// Puts this in place of both slots.
+    /// Writes this slot to `file` and zeroes the other slot.
     pub(crate) fn write(&self, file: &mut [u8]) {
         file.fill(0);
         let slot = &mut file[(self.sequence as usize % 2) * SLOT..];
@@ -114,7 +114,7 @@ impl Control {
     }
 }
 
-/// Puts the CRC-32 of everything before `at` there.
+/// Writes the CRC-32 of `bytes[..at]` at position `at`.
 pub(crate) fn sum(bytes: &mut [u8], at: usize) {
     let crc = crc32(&bytes[..at]);
     bytes[at..at + 4].copy_from_slice(&crc.to_le_bytes());
@@ -128,11 +128,11 @@ pub(crate) struct Header {
     pub(crate) base_offset: u64,
     pub(crate) bytes: u64,
     pub(crate) topic: u128,
-    /// What compaction has added (F-22).
+    /// The extra header fields of a compacted segment (F-22).
     pub(crate) compacted: Option<Compacted>,
 }
 
-/// What compaction says of a segment (F-22).
+/// The header fields that compaction adds to a segment (F-22).
 #[derive(Clone, Debug)]
 pub(crate) struct Compacted {
     pub(crate) flags: u32,
@@ -189,11 +189,11 @@ pub(crate) struct Frame {
     pub(crate) position: usize,
     pub(crate) kind: Kind,
     pub(crate) payload: Range<usize>,
-    /// The first byte behind it and its padding.
+    /// The position after the frame and its padding.
     pub(crate) end: usize,
 }
 
-/// A frame's tag (F-9): splitmix64's finisher over generation and position.
+/// Computes a frame's tag (F-9): the splitmix64 finalizer of its generation and position.
 pub(crate) fn tag(generation: u64, position: u64) -> u32 {
     let mut x = generation ^ position.wrapping_mul(0x9E37_79B9_7F4A_7C15);
     x = (x ^ (x >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -202,10 +202,10 @@ pub(crate) fn tag(generation: u64, position: u64) -> u32 {
     ((x >> 32) as u32).max(1)
 }
 
-/// All frames of a segment in their order, each checked after F-8 to F-11.
+/// Returns all frames of a segment in order, and checks each against F-8 to F-11.
 pub(crate) fn frames(file: &[u8]) -> Vec<Frame> {
     let header = Header::read(file);
-    assert_eq!(file.len() as u64, header.bytes, "F-7: the file is as long as its header says");
+    assert_eq!(file.len() as u64, header.bytes, "F-7: the file length must match its header");
     let (mut found, mut position) = (Vec::new(), FIRST_FRAME);
     while position + 16 <= file.len() {
         let word = le64(file, position);
@@ -242,13 +242,13 @@ pub(crate) struct Batch {
     pub(crate) last_offset_delta: i32,
     pub(crate) base_timestamp: i64,
     pub(crate) max_timestamp: i64,
-    /// Id, epoch and base sequence.
+    /// Producer ID, epoch and base sequence.
     pub(crate) producer: (i64, i16, i32),
     pub(crate) attributes: i16,
     pub(crate) records: Vec<Record>,
 }
 
-/// A record as it lies in a batch.
+/// A record decoded from a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Record {
     pub(crate) offset: u64,
@@ -259,7 +259,7 @@ pub(crate) struct Record {
 }
 
 impl Batch {
-    /// Reads a batch of a segment with that header.
+    /// Decodes and checks a batch. `header` is the header of its segment.
     pub(crate) fn read(bytes: &[u8], header: &Header) -> Self {
         assert_eq!(be32(bytes, 8) as usize + 12, bytes.len(), "F-12: a batch is as long as its frame");
         assert_eq!(be32(bytes, 12), 0, "F-12: leader epoch");
@@ -287,11 +287,11 @@ impl Batch {
             };
             let headers = (0..count).map(header).collect();
             let offset = (base_offset + delta).cast_unsigned();
-            assert!(body.is_empty(), "F-12: a record is as long as it says");
+            assert!(body.is_empty(), "F-12: a record must match its declared length");
             Record { offset, timestamp, key, value, headers }
         };
         let records: Vec<_> = (0..be32(bytes, 57)).map(record).collect();
-        assert!(rest.is_empty(), "F-12: nothing behind the last record");
+        assert!(rest.is_empty(), "F-12: bytes after the last record");
         Self { base_offset, last_offset_delta, base_timestamp, max_timestamp, producer, attributes, records }
     }
 }
@@ -319,7 +319,7 @@ fn take<'a>(rest: &mut &'a [u8], length: i64) -> &'a [u8] {
     taken
 }
 
-/// The batches of a segment, with the frames they lie in.
+/// Returns the batches of a segment, each with its frame.
 pub(crate) fn batches(file: &[u8]) -> Vec<(Frame, Batch)> {
     let frames = frames(file).into_iter().filter(|frame| frame.kind == Kind::Batch);
     let header = Header::read(file);

@@ -1,4 +1,4 @@
-//! Compacted segments (F-22): golden ones, and those that this release writes.
+//! Compacted segments (F-22), both from golden files and as the current release writes them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -29,11 +29,11 @@ impl Directory {
 
     fn copy_of(home: &Path) -> Self {
         let this = Self { what: "the golden directory", temp: tempfile::tempdir().expect("a temporary directory") };
-        let sizes = fs::read_to_string(home.join("sizes")).expect("the golden directory is there");
+        let sizes = fs::read_to_string(home.join("sizes")).expect("the golden directory exists");
         for line in sizes.lines() {
             let (size, name) = line.split_once(' ').expect("a size and a name");
             let to = this.path().join(name);
-            fs::create_dir_all(to.parent().expect("within the directory")).expect("made");
+            fs::create_dir_all(to.parent().expect("within the directory")).expect("created");
             let mut bytes = fs::read(home.join(name)).expect("a golden file");
             bytes.resize(size.parse().expect("a size"), 0);
             fs::write(to, bytes).expect("copied");
@@ -42,7 +42,8 @@ impl Directory {
     }
 
     fn fresh() -> Self {
-        let this = Self { what: "what this release writes", temp: tempfile::tempdir().expect("a temporary directory") };
+        let this =
+            Self { what: "the output of this release", temp: tempfile::tempdir().expect("a temporary directory") };
         write(&this.path());
         this
     }
@@ -52,15 +53,13 @@ impl Directory {
     }
 
     fn partition(&self) -> PathBuf {
-        let found = fs::read_dir(self.path().join("topics")).expect("topics").map(|entry| entry.expect("one").path());
-        found
-            .into_iter()
-            .find(|path| path.join(segment(ACTIVE)).exists())
-            .expect("F-22: the segment that is written to")
+        let found =
+            fs::read_dir(self.path().join("topics")).expect("topics").map(|entry| entry.expect("an entry").path());
+        found.into_iter().find(|path| path.join(segment(ACTIVE)).exists()).expect("F-22: the active segment")
     }
 
     fn compacted(&self) -> Vec<u8> {
-        fs::read(self.partition().join(segment(0))).expect("F-22: it has the first one's name")
+        fs::read(self.partition().join(segment(0))).expect("F-22: the compacted segment has the first segment's name")
     }
 
     fn open(&self) -> Broker {
@@ -76,7 +75,7 @@ fn segment(base: u64) -> String {
     format!("{base:020}.log")
 }
 
-/// Three segments, of which the two sealed ones are compacted into one.
+/// Writes three segments, and compacts the two sealed ones into one.
 fn write(dir: &Path) {
     let clock = Clock::manual(NOW);
     let broker = open(dir, clock.clone());
@@ -90,14 +89,14 @@ fn write(dir: &Path) {
     let of = |key: &'static [u8], value: &'static [u8], ms: i64| {
         Record::new(value).key(key).timestamp(headwater::Timestamp(NOW.0 + ms))
     };
-    // 0 to 2: the middle one stays.
+    // Offsets 0 to 2: only the middle record survives.
     producer.send_batch(&[of(b"a", b"1", 1), of(b"b", b"2", 2), of(b"a", b"3", 3)]).expect("sent");
-    // 3: stays as it is, with a header.
+    // Offset 3: survives unchanged, with its header.
     producer.send(of(b"c", b"4", 4).header("h", b"x")).expect("sent");
-    // 4 and 5: a tombstone, which gets a date, and a value.
+    // Offsets 4 and 5: a tombstone, which gets a delete horizon, and a value.
     let gone = Record::tombstone(b"d").timestamp(headwater::Timestamp(NOW.0 + 5));
     producer.send_batch(&[gone, of(b"a", b"5", 6)]).expect("sent");
-    // 6 to 14: the segments' bulk; its last one begins the third.
+    // Offsets 6 to 14: filler. The last record starts the third segment.
     for _ in 6..=ACTIVE {
         producer.send(Record::new(&filler).key(b"bulk")).expect("sent");
     }
@@ -107,7 +106,7 @@ fn write(dir: &Path) {
     assert_eq!(
         (kept.segments_compacted, kept.records_compacted),
         (2, 9),
-        "two of a, and the bulk but for its last sealed one"
+        "two values of a, and all sealed filler records but the last"
     );
     drop(topic);
     broker.close(Duration::from_secs(60)).expect("closed");
@@ -122,7 +121,7 @@ fn read(broker: &Broker) -> BTreeMap<u64, OwnedRecord> {
     read
 }
 
-/// Without the bulk.
+/// Checks the offsets that survive compaction, and the contents of all records except the filler.
 fn expect_records(broker: &Broker, what: &str) {
     let read = read(broker);
     assert_eq!(read.keys().copied().collect::<Vec<_>>(), [1, 3, 4, 5, 13, 14], "F-22: {what}");
@@ -130,7 +129,7 @@ fn expect_records(broker: &Broker, what: &str) {
         let record = &read[&offset];
         assert_eq!(record.key.as_deref(), Some(key), "F-22: {what}");
         assert_eq!(record.value.as_deref(), value, "F-22: {what}");
-        assert_eq!(record.timestamp.0, NOW.0 + ms, "F-22: a date is nobody's timestamp: {what}");
+        assert_eq!(record.timestamp.0, NOW.0 + ms, "F-22: the delete horizon must not change a timestamp: {what}");
     };
     is(1, b"b", Some(b"2"), 2);
     is(3, b"c", Some(b"4"), 4);
@@ -140,7 +139,7 @@ fn expect_records(broker: &Broker, what: &str) {
 }
 
 #[test]
-fn a_compacted_segment_says_what_it_stands_for_and_has_frames_to_its_very_end() {
+fn compacted_segment_has_range_header_and_no_padding() {
     // F-22
     for directory in [Directory::golden(), Directory::fresh()] {
         let (file, what) = (directory.compacted(), directory.what);
@@ -153,7 +152,7 @@ fn a_compacted_segment_says_what_it_stands_for_and_has_frames_to_its_very_end() 
         assert_eq!(tombstones_go, date, "F-22: {what}");
         let found = frames(&file);
         assert!(found.iter().all(|frame| frame.kind == Kind::Batch), "F-22: no pad: {what}");
-        assert_eq!(found.last().expect("some").end as u64, header.bytes, "F-22: {what}");
+        assert_eq!(found.last().expect("a frame").end as u64, header.bytes, "F-22: {what}");
         assert_eq!((found[0].position, file.len() as u64), (FIRST_FRAME, header.bytes), "F-22: {what}");
         let batches: Vec<_> = batches(&file).into_iter().map(|(_, batch)| batch).collect();
         let spans: Vec<_> = batches.iter().map(|batch| (batch.base_offset, batch.last_offset_delta)).collect();
@@ -168,12 +167,12 @@ fn a_compacted_segment_says_what_it_stands_for_and_has_frames_to_its_very_end() 
 }
 
 #[test]
-fn what_compaction_was_at_is_finished_or_thrown_away() {
+fn interrupted_compaction_is_finished_or_discarded() {
     // F-22, F-17
     for directory in [Directory::golden(), Directory::fresh()] {
         let at = |base: u64, extension: &str| directory.partition().join(format!("{base:020}.{extension}"));
         let whole = directory.compacted();
-        // Under its last name but one, with what it covers still there.
+        // Simulate a crash after the rename to `.swap`, while the replaced segments still exist.
         fs::rename(at(0, "log"), at(0, "swap")).expect("renamed");
         fs::write(at(0, "log"), b"covered").expect("written");
         fs::write(at(6, "log"), b"covered").expect("written");
@@ -181,7 +180,7 @@ fn what_compaction_was_at_is_finished_or_thrown_away() {
         fs::write(at(3, "cleaned"), b"not whole").expect("written");
         expect_records(&directory.open(), directory.what);
         assert!(directory.compacted() == whole, "F-22: {}", directory.what);
-        let left = fs::read_dir(directory.partition()).expect("listed").map(|entry| entry.expect("one").path());
+        let left = fs::read_dir(directory.partition()).expect("listed").map(|entry| entry.expect("an entry").path());
         let mut left: Vec<_> = left.map(|path| name(&path).to_owned()).collect();
         left.retain(|name| !name.ends_with(".index") && !name.starts_with("spare-"));
         left.sort();
@@ -190,7 +189,7 @@ fn what_compaction_was_at_is_finished_or_thrown_away() {
 }
 
 #[test]
-fn a_file_that_was_to_replace_others_and_is_not_whole_replaces_none() {
+fn corrupt_swap_file_replaces_no_segment() {
     // F-22
     let directory = Directory::golden();
     let at = |extension: &str| directory.partition().join(format!("{:020}.{extension}", 0));
@@ -198,12 +197,12 @@ fn a_file_that_was_to_replace_others_and_is_not_whole_replaces_none() {
     change(&at("swap"), |bytes| bytes[80] ^= 1);
     expect_records(&directory.open(), directory.what);
     assert!(!at("swap").exists(), "F-22");
-    // Where there is nothing else its damage is told.
+    // If the swap file is the only copy, its corruption is reported.
     fs::rename(at("log"), at("swap")).expect("renamed");
     change(&at("swap"), |bytes| bytes[80] ^= 1);
     let broker = directory.open();
     let mut consumer = broker.topic("state").open().expect("opens").consumer(Start::Earliest).build().expect("built");
-    let refusal = consumer.poll(Duration::ZERO).map(drop).expect_err("F-22: it is damaged");
+    let refusal = consumer.poll(Duration::ZERO).map(drop).expect_err("F-22: the segment is corrupt");
     assert!(refusal.is_damaged(), "F-22: {refusal}");
 }
 
@@ -211,10 +210,11 @@ fn a_file_that_was_to_replace_others_and_is_not_whole_replaces_none() {
 /// one batch each, with a header on every record: `ann=v1, bob=v1`, then `ann=v2, bob=v2`, then `cy=v1` and its tombstone.
 /// Compaction turned `bob=v1` into a stub.
 #[test]
-fn the_first_compaction_removes_the_stubs_of_an_earlier_release_and_keeps_real_tombstones() {
+fn compaction_removes_legacy_stubs_and_keeps_tombstones() {
     // F-22
     let directory = Directory::copy_of(&golden_home().with_file_name("compacted-v2-stubs"));
-    let flags = || Header::read(&first_segment(&directory.path())).compacted.expect("F-22: it is compacted").flags;
+    let flags =
+        || Header::read(&first_segment(&directory.path())).compacted.expect("F-22: the segment is compacted").flags;
     assert_eq!(flags(), 0b01, "F-22");
     let broker = directory.open();
     let topic = broker.topic("users").open().expect("opens");
@@ -225,11 +225,11 @@ fn the_first_compaction_removes_the_stubs_of_an_earlier_release_and_keeps_real_t
     }
     assert_eq!(read, [(2, false), (3, false), (5, true)]);
     assert_eq!(flags(), 0b11, "F-22");
-    assert_eq!(broker.housekeep().expect("compacted").segments_compacted, 0, "it is done once");
+    assert_eq!(broker.housekeep().expect("compacted").segments_compacted, 0, "the stubs are removed only once");
 }
 
 #[test]
-fn an_emptied_batch_of_a_named_producer_holds_its_last_number() {
+fn emptied_idempotent_batch_keeps_its_last_sequence() {
     // F-22
     let (temp, clock) = (tempfile::tempdir().expect("a temporary directory"), Clock::manual(NOW));
     let broker = open(temp.path(), clock.clone());
@@ -246,7 +246,7 @@ fn an_emptied_batch_of_a_named_producer_holds_its_last_number() {
 
 /// Reads the compacted segment at offset 0 of the only partition that has one.
 fn first_segment(data: &Path) -> Vec<u8> {
-    let partitions = fs::read_dir(data.join("topics")).expect("topics").map(|entry| entry.expect("one").path());
+    let partitions = fs::read_dir(data.join("topics")).expect("topics").map(|entry| entry.expect("an entry").path());
     let mut segments = partitions.filter_map(|partition| fs::read(partition.join(segment(0))).ok());
     segments.find(|file| Header::read(file).compacted.is_some()).expect("a compacted segment")
 }
@@ -255,14 +255,14 @@ fn golden_home() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/compacted-v2")
 }
 
-/// Makes `tests/data/compacted-v2` out of what this release writes.
+/// Generates `tests/data/compacted-v2` from the output of the current release.
 pub(crate) fn bless() {
     let to = golden_home();
-    assert!(!to.exists(), "a golden directory is made once and never again; {} is there", to.display());
+    assert!(!to.exists(), "a golden directory is never regenerated, and {} exists", to.display());
     let fresh = Directory::fresh();
     let home = fresh.partition();
     let mut files: Vec<PathBuf> =
-        fs::read_dir(&home).expect("listed").map(|entry| entry.expect("one").path()).collect();
+        fs::read_dir(&home).expect("listed").map(|entry| entry.expect("an entry").path()).collect();
     files.retain(|path| !name(path).starts_with("spare-"));
     files.push(fresh.path().join("meta"));
     files.sort();
@@ -273,7 +273,7 @@ pub(crate) fn bless() {
         sizes += &format!("{} {name}\n", bytes.len());
         bytes.truncate(bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
         let target = to.join(name);
-        fs::create_dir_all(target.parent().expect("within")).expect("made");
+        fs::create_dir_all(target.parent().expect("within")).expect("created");
         fs::write(target, bytes).expect("written");
     }
     fs::write(to.join("sizes"), sizes).expect("written");

@@ -1,7 +1,7 @@
-//! What the golden directories hold, how they were made, and how they are put back on a disk.
+//! The golden directories: their contents, how they were generated, and how they are restored to disk.
 //!
-//! A golden file lies in `tests/data` without the zeros at its end; `sizes` has the length of each, so that a
-//! directory full of half-empty segments stays small and a copy is byte for byte what the broker wrote.
+//! A golden file is stored in `tests/data` without its trailing zeros, and `sizes` lists its full length. This keeps
+//! half-empty segments small, while a restored copy is byte for byte what the broker wrote.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,13 +14,13 @@ use tempfile::TempDir;
 
 pub(crate) const SEGMENT_BYTES: u64 = 64 << 10;
 pub(crate) const PARTITIONS: u32 = 2;
-/// The group and how far it has come, by partition.
+/// The name of the consumer group. `COMMITTED` has its offsets by partition.
 pub(crate) const GROUP: &str = "readers";
 pub(crate) const COMMITTED: [Offset; 2] = [7, 3];
-/// When everything was written.
+/// The time of the manual clock when the directory was written.
 pub(crate) const NOW: Timestamp = Timestamp(1_700_000_000_000);
 
-/// The batches of topic `events`, by partition.
+/// Returns the batches of one partition of the topic `events`.
 pub(crate) fn contents(partition: u32) -> Vec<Vec<OwnedRecord>> {
     let record = |key: Option<&[u8]>, value: Option<&[u8]>, ms: i64| OwnedRecord {
         key: key.map(<[u8]>::to_vec),
@@ -38,14 +38,14 @@ pub(crate) fn contents(partition: u32) -> Vec<Vec<OwnedRecord>> {
         (String::new(), None),
         ("größe".to_owned(), Some(vec![0, 255])),
     ];
-    // Several to an entry of the index, then several entries' worth each.
+    // Medium records share an index entry. Each large record spans several index intervals.
     let medium = |i: u8| vec![record(Some(b"medium"), Some(&[b'0' + i; 3_000]), 2_000 + i64::from(i))];
     let large = |i: u8| vec![record(Some(b"large"), Some(&[b'a' + i; 16_000]), 2_010 + i64::from(i))];
     vec![
         vec![record(Some(b"customer-9"), Some(b"paid 19.90"), 0)],
         vec![OwnedRecord { headers, ..record(None, Some(b"with headers"), 1) }],
         vec![record(Some(b"customer-9"), None, 2)],
-        // One batch of several: later before earlier, before 1970, empty against null.
+        // A batch with edge cases: timestamps out of order and before 1970, and empty versus null fields.
         vec![
             record(None, Some(b""), 1_000),
             record(Some(b""), Some(b"an empty key"), 500),
@@ -55,36 +55,36 @@ pub(crate) fn contents(partition: u32) -> Vec<Vec<OwnedRecord>> {
         medium(1),
         medium(2),
         medium(3),
-        // Earlier than those before it.
+        // A timestamp that is earlier than those of the preceding records.
         vec![record(Some(b"medium"), Some(&[b'4'; 3_000]), 1_500)],
         large(0),
         large(1),
-        // The first of the second segment.
+        // The first record of the second segment.
         large(2),
         vec![record(Some(b"customer-1"), Some(b"the last"), 3_000)],
     ]
 }
 
-/// A data directory in a temporary place.
+/// A temporary data directory.
 pub(crate) struct Directory {
-    /// For messages.
+    /// A description of the directory for assertion messages.
     pub(crate) what: &'static str,
     temp: TempDir,
 }
 
 impl Directory {
-    /// What the golden directory is called in messages.
+    /// The description of the golden directory in assertion messages.
     pub(crate) const GOLDEN: &str = "the golden directory";
 
-    /// A copy of the golden directory of format version 1.
+    /// Returns a copy of the golden directory of format version 1.
     pub(crate) fn golden() -> Self {
         let this = Self { what: Self::GOLDEN, temp: tempfile::tempdir().expect("a temporary directory") };
         let from = golden_home();
-        let sizes = fs::read_to_string(from.join(SIZES)).expect("tests/data/v1 is there");
+        let sizes = fs::read_to_string(from.join(SIZES)).expect("tests/data/v1 exists");
         for line in sizes.lines() {
             let (size, name) = line.split_once(' ').expect("a size and a name");
             let to = this.path().join(name);
-            fs::create_dir_all(to.parent().expect("within the directory")).expect("made");
+            fs::create_dir_all(to.parent().expect("within the directory")).expect("created");
             let mut bytes = fs::read(from.join(name)).expect("a golden file");
             bytes.resize(size.parse().expect("a size"), 0);
             fs::write(to, bytes).expect("copied");
@@ -92,7 +92,7 @@ impl Directory {
         this
     }
 
-    /// The same with the log of offsets that release 0.2 left there, which is of version 2.
+    /// Returns a copy of the golden directory, with the version 2 offsets topic that release 0.2 wrote to it.
     pub(crate) fn golden_with_offsets() -> Self {
         let this = Self::golden();
         let to = this.partition("__consumer_offsets", 0);
@@ -105,14 +105,15 @@ impl Directory {
         this
     }
 
-    /// The same records, written by this release.
+    /// Returns a directory with the golden directory's records, written by the current release.
     pub(crate) fn fresh() -> Self {
-        let this = Self { what: "what this release writes", temp: tempfile::tempdir().expect("a temporary directory") };
+        let this =
+            Self { what: "the output of this release", temp: tempfile::tempdir().expect("a temporary directory") };
         write(&this.path());
         this
     }
 
-    /// Both: what holds for files of an old release must hold for those of this one.
+    /// Returns a golden and a fresh directory, because every rule must hold for both.
     pub(crate) fn both() -> [Self; 2] {
         [Self::golden(), Self::fresh()]
     }
@@ -121,7 +122,7 @@ impl Directory {
         self.temp.path().join("data")
     }
 
-    /// The directory of a partition, by the topic's line in `meta` (F-3, F-4).
+    /// Returns the directory of a partition, using the topic ID in `meta` (F-3, F-4).
     pub(crate) fn partition(&self, topic: &str, partition: u32) -> PathBuf {
         self.path().join("topics").join(format!("{:032x}-{partition}", self.topic_id(topic)))
     }
@@ -132,14 +133,14 @@ impl Directory {
         u128::from_str_radix(&id[..32], 16).expect("32 hexadecimal digits")
     }
 
-    /// The segments of a partition in order, by path and bytes.
+    /// Returns the path and the bytes of each segment of a partition, in order.
     pub(crate) fn segments(&self, topic: &str, partition: u32) -> Vec<(PathBuf, Vec<u8>)> {
         let is_segment = |path: &PathBuf| name(path).ends_with(".log") && !name(path).starts_with("spare-");
         let paths = files(&self.partition(topic, partition)).into_keys().filter(is_segment);
         paths.map(|path| (path.clone(), fs::read(path).expect("a segment"))).collect()
     }
 
-    /// All files with their bytes, but for the lock, which everybody who opens the directory writes.
+    /// Returns the bytes of all files except `LOCK`, which every open rewrites.
     pub(crate) fn snapshot(&self) -> BTreeMap<PathBuf, Vec<u8>> {
         let mut files = files(&self.path());
         files.remove(&self.path().join("LOCK"));
@@ -149,7 +150,7 @@ impl Directory {
 
 /// Changes a file in place.
 pub(crate) fn change(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
-    let mut bytes = fs::read(path).expect("the file is there");
+    let mut bytes = fs::read(path).expect("the file exists");
     change(&mut bytes);
     fs::write(path, bytes).expect("written");
 }
@@ -168,7 +169,7 @@ fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     found
 }
 
-/// Writes [`contents`] into `dir`, commits a part of it for the group, and closes in order.
+/// Writes [`contents`] to `dir`, commits some of the records for the group, and closes the broker cleanly.
 fn write(dir: &Path) {
     let broker = Broker::builder().data_dir(dir).clock(Clock::manual(NOW)).min_free_bytes(0).open().expect("opened");
     broker
@@ -199,18 +200,18 @@ fn write(dir: &Path) {
         readers.poll(Duration::ZERO).expect("readable").expect("five records").commit().expect("committed");
     }
     drop(readers);
-    // The second segment of a partition has two more files prepared (F-15).
+    // Once a partition has a second segment, two more files are preallocated (F-15).
     let deadline = Instant::now() + Duration::from_secs(60);
     let home = dir.join("topics").join(format!("{}-0", events.id()));
     while spares(&home).values().filter(|bytes| bytes.len() as u64 == SEGMENT_BYTES).count() < 2 {
-        assert!(Instant::now() < deadline, "no segments were prepared in {}", home.display());
+        assert!(Instant::now() < deadline, "no segments were preallocated in {}", home.display());
         std::thread::yield_now();
     }
     drop(events);
     broker.close(Duration::from_secs(60)).expect("closed");
 }
 
-/// The files of a partition that are prepared to become segments.
+/// Returns the preallocated segment files of a partition.
 pub(crate) fn spares(partition: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut spares = files(partition);
     spares.retain(|path, _| name(path).starts_with("spare-"));
@@ -229,14 +230,14 @@ fn golden_offsets() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/offsets-v2")
 }
 
-/// Why the group was set to another place, and when.
+/// The metadata of the commit in the version 2 golden offsets. `LATER` is the time of that commit.
 pub(crate) const NOTE: &str = "set by the golden directory";
 pub(crate) const LATER: Timestamp = Timestamp(NOW.0 + 5);
 
-/// Makes `tests/data/offsets-v2` by going on in a golden directory.
+/// Generates `tests/data/offsets-v2` by committing offsets in a copy of the golden directory.
 pub(crate) fn bless_offsets() {
     let to = golden_offsets();
-    assert!(!to.exists(), "a golden directory is made once and never again; {} is there", to.display());
+    assert!(!to.exists(), "a golden directory is never regenerated, and {} exists", to.display());
     let directory = Directory::golden();
     let broker = Broker::builder().data_dir(directory.path()).clock(Clock::manual(LATER)).min_free_bytes(0).open();
     let broker = broker.expect("opened");
@@ -245,7 +246,7 @@ pub(crate) fn bless_offsets() {
     broker.group("gone").set_offsets(&[(events(0), 1), (events(1), 1)], "").expect("set");
     broker.group("gone").delete().expect("deleted");
     broker.close(Duration::from_secs(60)).expect("closed");
-    fs::create_dir_all(&to).expect("made");
+    fs::create_dir_all(&to).expect("created");
     for (path, mut bytes) in files(&directory.partition("__consumer_offsets", 0)) {
         bytes.truncate(bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
         fs::write(to.join(name(&path)), bytes).expect("written");
@@ -254,10 +255,10 @@ pub(crate) fn bless_offsets() {
 
 const SIZES: &str = "sizes";
 
-/// Makes `tests/data/v1` out of what this release writes.
+/// Generates `tests/data/v1` from the output of the current release.
 pub(crate) fn bless() {
     let to = golden_home();
-    assert!(!to.exists(), "a golden directory is made once and never again; {} is there", to.display());
+    assert!(!to.exists(), "a golden directory is never regenerated, and {} exists", to.display());
     let fresh = Directory::fresh();
     let mut sizes = String::new();
     for (path, mut bytes) in files(&fresh.path()) {
@@ -265,7 +266,7 @@ pub(crate) fn bless() {
         sizes += &format!("{} {name}\n", bytes.len());
         bytes.truncate(bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
         let target = to.join(name);
-        fs::create_dir_all(target.parent().expect("within")).expect("made");
+        fs::create_dir_all(target.parent().expect("within")).expect("created");
         fs::write(target, bytes).expect("written");
     }
     fs::write(to.join(SIZES), sizes).expect("written");

@@ -1,4 +1,5 @@
-//! Named producers of version 1: F-19 and F-20, on what this release writes and on what was written once.
+//! Version 1 of the idempotent producer state (F-19, F-20), both from golden files and as the current release writes
+//! it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,29 +13,29 @@ use crate::bytes::{Batch, batches, crc32, le16, le32, le64, le128};
 use crate::golden::{NOW, SEGMENT_BYTES, name};
 
 const NAMED: u64 = 1 << 62;
-/// What the names have stored: the last number, and how often each was opened.
+/// A producer's name, its last sequence number, and the number of times it was opened.
 const LOADER: (&str, u64, u16) = ("loader", 30, 2);
 const SPARSE: (&str, u64, u16) = ("sparse", u64::MAX, 1);
-/// Records in the log.
+/// Number of records in the log.
 const END: u64 = 5;
 
 #[test]
-fn a_producer_goes_on_behind_what_it_stored_in_version_1() {
+fn producer_resumes_after_its_last_v1_sequence() {
     for (what, home) in both() {
         let broker = open(home.path());
         let orders = broker.topic("orders").open().expect("opens");
         for (name, last, _) in [LOADER, SPARSE] {
             let mut producer = producer(&orders, name);
-            assert_eq!(producer.last_sequence(0).expect("known"), Some(last), "{name} of {what}");
-            assert!(!producer.send(last, Record::new("again")).expect("known").is_new(), "{name} of {what}");
+            assert_eq!(producer.last_sequence(0).expect("queried"), Some(last), "{name} of {what}");
+            assert!(!producer.send(last, Record::new("again")).expect("queried").is_new(), "{name} of {what}");
         }
         assert!(producer(&orders, LOADER.0).send(31, Record::new("new")).expect("stored").is_new(), "{what}");
-        assert_eq!(orders.offsets(0).expect("known"), 0..END + 1, "{what}");
+        assert_eq!(orders.offsets(0).expect("queried"), 0..END + 1, "{what}");
     }
 }
 
 #[test]
-fn the_control_file_is_flagged_once_there_is_a_snapshot() {
+fn control_file_is_flagged_once_a_snapshot_exists() {
     // F-5, F-20. The golden files are older than the flag, and get it with their next write.
     let flags = |home: &Path| {
         let control = fs::read(partition(home).join("control")).expect("a control file");
@@ -48,7 +49,7 @@ fn the_control_file_is_flagged_once_there_is_a_snapshot() {
 }
 
 #[test]
-fn the_names_are_text_with_id_and_epoch_of_each() {
+fn producers_file_lists_id_and_epoch_per_name() {
     for (what, home) in both() {
         // F-19
         let text = fs::read_to_string(home.path().join("producers")).expect("text");
@@ -67,13 +68,13 @@ fn the_names_are_text_with_id_and_epoch_of_each() {
 }
 
 #[test]
-fn a_named_producers_batches_say_who_sent_them_and_each_record_its_number() {
+fn batches_carry_producer_id_and_records_carry_sequence() {
     for (what, home) in both() {
         let segment = fs::read(partition(home.path()).join(format!("{:020}.log", 0))).expect("a segment");
         let ids = ids(home.path());
         let sent: Vec<_> = batches(&segment).iter().map(|(_, batch)| (batch.producer, numbers(batch))).collect();
         let (loader, sparse) = (ids[0].cast_signed(), ids[1].cast_signed());
-        // F-12, F-19: sequences begin anew with each epoch, and follow within it.
+        // F-12, F-19: batch sequences restart at 0 in each epoch, and are consecutive within it.
         let expected = [
             ((loader, 0, 0), vec![10]),
             ((loader, 0, 1), vec![20, 21]),
@@ -85,11 +86,12 @@ fn a_named_producers_batches_say_who_sent_them_and_each_record_its_number() {
 }
 
 #[test]
-fn a_snapshot_says_what_all_batches_before_its_offset_came_to() {
+fn snapshot_holds_producer_state_up_to_its_offset() {
     for (what, home) in both() {
         // F-20
         let partition = partition(home.path());
-        let bytes = fs::read(partition.join(format!("{END:020}.producers"))).expect("written when it was closed");
+        let bytes =
+            fs::read(partition.join(format!("{END:020}.producers"))).expect("the snapshot was written on close");
         assert_eq!((&bytes[..8], le32(&bytes, 8)), (&b"HWPRODS\0"[..], 1), "F-20: {what}");
         let summed = [&bytes[..12], &bytes[16..]].concat();
         assert_eq!(le32(&bytes, 12), crc32(&summed), "F-20: checksum of {what}");
@@ -102,7 +104,7 @@ fn a_snapshot_says_what_all_batches_before_its_offset_came_to() {
         };
         let batch = |at: usize| (le32(&bytes, at), le32(&bytes, at + 4), le64(&bytes, at + 8));
         let now = NOW.0.unsigned_abs();
-        // Of the epoch now, one batch.
+        // Only the current epoch is stored, and it has one batch.
         assert_eq!(entry(48), ((ids[0], now, 4, LOADER.1), 1, 1, 1, 0), "F-20: {what}");
         assert_eq!(batch(88), (0, 0, 3), "F-20: {what}");
         assert_eq!(entry(104), ((ids[1], now, 5, SPARSE.1), 0, 1, 1, 0), "F-20: {what}");
@@ -110,7 +112,7 @@ fn a_snapshot_says_what_all_batches_before_its_offset_came_to() {
     }
 }
 
-/// The numbers of a batch's records: the last header of each.
+/// Returns the sequence number of each record in a batch, from the record's last header.
 fn numbers(batch: &Batch) -> Vec<u64> {
     let number = |headers: &[(String, Option<Vec<u8>>)]| {
         let (name, value) = headers.last().expect("a header");
@@ -121,7 +123,7 @@ fn numbers(batch: &Batch) -> Vec<u64> {
 }
 
 fn both() -> [(&'static str, TempDir); 2] {
-    [("the golden directory", golden()), ("what this release writes", fresh())]
+    [("the golden directory", golden()), ("the output of this release", fresh())]
 }
 
 fn open(home: &Path) -> Broker {
@@ -156,7 +158,7 @@ fn partition(home: &Path) -> PathBuf {
     home.join("topics").join(format!("{:032x}-0", topic_id(home)))
 }
 
-/// The ids of the names, in the order of the names.
+/// Returns the producer IDs, in the order of the producers' names.
 fn ids(home: &Path) -> Vec<u64> {
     let text = fs::read_to_string(home.join("producers")).expect("text");
     let id = |line: &str| line.split_once("ids=").map(|(_, id)| id.parse().expect("one id"));
@@ -181,7 +183,7 @@ fn golden() -> TempDir {
     let home = tempfile::tempdir().expect("a temporary directory");
     fs::copy(golden_home().join("meta"), home.path().join("meta")).expect("copied");
     let partition = partition(home.path());
-    fs::create_dir_all(&partition).expect("made");
+    fs::create_dir_all(&partition).expect("created");
     for entry in fs::read_dir(golden_home()).expect("golden files") {
         let from = entry.expect("an entry").path();
         let mut bytes = fs::read(&from).expect("a golden file");
@@ -193,16 +195,16 @@ fn golden() -> TempDir {
     home
 }
 
-/// Makes them: `HEADWATER_BLESS=1 cargo test --test compat -- --ignored bless_producers`, once.
+/// Generates the golden files. Run `HEADWATER_BLESS=1 cargo test --test compat -- --ignored bless_producers` once.
 #[test]
-#[ignore = "makes golden files"]
+#[ignore = "generates golden files"]
 fn bless_producers() {
     if std::env::var_os("HEADWATER_BLESS").is_none() {
         return;
     }
     let to = golden_home();
-    assert!(!to.exists(), "golden files are made once and never again; {} is there", to.display());
-    fs::create_dir_all(&to).expect("made");
+    assert!(!to.exists(), "golden files are never regenerated, and {} exists", to.display());
+    fs::create_dir_all(&to).expect("created");
     let home = fresh();
     let in_partition = fs::read_dir(partition(home.path())).expect("a directory");
     let mut files: Vec<_> = in_partition.map(|entry| entry.expect("an entry").path()).collect();

@@ -48,5 +48,9 @@ fn client_over_quota_gets_throttle_time_and_is_delayed() {
     let told = throttled_ms();
     assert!((1..=1000).contains(&told), "the throttle time after two requests in one second is {told} ms");
     throttled_ms();
-    assert!(since.elapsed() >= Duration::from_millis(told.into()), "the next response came after only {:?}", since.elapsed());
+    assert!(
+        since.elapsed() >= Duration::from_millis(told.into()),
+        "the next response came after only {:?}",
+        since.elapsed()
+    );
 }

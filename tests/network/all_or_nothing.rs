@@ -181,7 +181,8 @@ fn transactions_stay_atomic_while_nodes_are_killed() {
             1 => leader(&nodes, random.pick(&TOPICS)),
             _ => random.pick(&nodes),
         };
-        let process = &mut processes[nodes.iter().position(|node| *node == most_wanted).expect("the target is one of the nodes")];
+        let process =
+            &mut processes[nodes.iter().position(|node| *node == most_wanted).expect("the target is one of the nodes")];
         // Dropping the daemon sends SIGKILL.
         drop(process.daemon.take());
         kills += 1;

@@ -160,7 +160,11 @@ fn consumer_protocol_continues_a_revocation_across_power_cuts() {
 
     assert_eq!((second.heartbeat(node.addr()), first.heartbeat(node.addr()), first.assigned.len()), (0, 0, 2));
     let node = node.power_cut().listen();
-    assert_eq!((second.heartbeat(node.addr()), second.assigned.len()), (0, 0), "the first member has not released any partition");
+    assert_eq!(
+        (second.heartbeat(node.addr()), second.assigned.len()),
+        (0, 0),
+        "the first member has not released any partition"
+    );
     assert_eq!((first.acknowledge(node.addr()), first.epoch), (0, second.epoch));
     let node = node.power_cut().listen();
     assert_eq!((second.heartbeat(node.addr()), second.assigned.len()), (0, 2));

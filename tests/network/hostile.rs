@@ -99,7 +99,11 @@ fn client_that_never_reads_is_throttled_then_disconnected() {
     assert!(matches!(refusal, ErrorKind::ConnectionReset | ErrorKind::BrokenPipe), "still open: {refusal}");
     let metrics = port.metrics();
     assert_eq!(metrics.late, 1);
-    assert!(metrics.requests < sent, "the broker served {} of {sent} requests for a client that does not read", metrics.requests);
+    assert!(
+        metrics.requests < sent,
+        "the broker served {} of {sent} requests for a client that does not read",
+        metrics.requests
+    );
 }
 
 #[test]

@@ -133,7 +133,8 @@ impl Victim {
 /// Returns the error code of a topic's first partition in a response. It follows the name, a count and the partition
 /// index.
 fn code_of(answer: &[u8], topic: &str) -> i16 {
-    let at = answer.windows(topic.len()).position(|part| part == topic.as_bytes()).expect("the topic is in the response");
+    let at =
+        answer.windows(topic.len()).position(|part| part == topic.as_bytes()).expect("the topic is in the response");
     i16::from_be_bytes(answer[at + topic.len() + 8..][..2].try_into().expect("two bytes"))
 }
 

@@ -29,7 +29,9 @@ fn say(line: &str) {
 }
 
 fn live(role: &[&str]) {
-    let [host, start, name, address, listen, dir, seeds] = role else { panic!("expected seven fields in the role: {role:?}") };
+    let [host, start, name, address, listen, dir, seeds] = role else {
+        panic!("expected seven fields in the role: {role:?}")
+    };
     let (host, start) = (host.parse().expect("a number"), start.parse().expect("a number"));
     let seeds: Vec<&str> = seeds.split(',').collect();
     let cluster = Cluster::new(*name, *address).listen(*listen).seeds(seeds.clone()).insecure();

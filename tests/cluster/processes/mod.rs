@@ -180,7 +180,8 @@ fn writes_resume_after_leader_kill_while_quorum_remains() {
     let mut kills = Vec::new();
     for _ in 0..setting("HEADWATER_CLUSTER_KILLS").unwrap_or(2) {
         sleep(ROUND / 2);
-        let leader = std::iter::repeat_with(|| nodes[0].leader()).find_map(|leader| leader).expect("the iterator is infinite");
+        let leader =
+            std::iter::repeat_with(|| nodes[0].leader()).find_map(|leader| leader).expect("the iterator is infinite");
         kills.push(Instant::now());
         nodes[leader].kill();
         let killed = Instant::now();

@@ -97,7 +97,8 @@ impl Producer {
     }
 
     pub(super) fn end_transaction(&self, broker: SocketAddr, commits: bool) {
-        let mut answer = ask(broker, END_TXN, 0, &[self.identity(), vec![commits.into()]].concat()).expect("a response");
+        let mut answer =
+            ask(broker, END_TXN, 0, &[self.identity(), vec![commits.into()]].concat()).expect("a response");
         let _throttle = answer.number::<4>();
         assert_eq!(answer.number::<2>(), 0, "EndTxn");
     }

@@ -1,4 +1,4 @@
-//! Scenarios for rdkafka. It prints what scenarios.py describes.
+//! Interoperability scenarios for the `rdkafka` crate. The output format is described in scenarios.py.
 
 use std::error::Error;
 use std::future::Future;
@@ -19,7 +19,10 @@ const WAIT: Duration = Duration::from_secs(20);
 
 fn config() -> ClientConfig {
     let mut config = ClientConfig::new();
-    config.set("bootstrap.servers", std::env::var("BROKER").expect("BROKER is the address"));
+    config.set(
+        "bootstrap.servers",
+        std::env::var("BROKER must be set to the broker's address").expect("BROKER is the address"),
+    );
     config
 }
 
@@ -59,7 +62,7 @@ async fn compression(codec: &str) -> Outcome {
     for value in &values {
         let message = consumer.recv().await?;
         if message.payload() != Some(value.as_bytes()) {
-            return Err(format!("the value at {} is another one", message.offset()).into());
+            return Err(format!("wrong value at offset {}", message.offset()).into());
         }
     }
     Ok(())
@@ -68,7 +71,8 @@ async fn compression(codec: &str) -> Outcome {
 async fn headers() -> Outcome {
     let topic = create("headers", 1).await?;
     let header = |key, value| Header { key, value };
-    let headers = OwnedHeaders::new().insert(header("a", Some("1"))).insert(header("b", None)).insert(header("a", Some("2")));
+    let headers =
+        OwnedHeaders::new().insert(header("a", Some("1"))).insert(header("b", None)).insert(header("a", Some("2")));
     let producer: FutureProducer = config().create()?;
     let record = FutureRecord::<(), ()>::to(&topic).headers(headers.clone());
     producer.send(record, WAIT).await.map_err(|(error, _)| error)?;
@@ -77,7 +81,9 @@ async fn headers() -> Outcome {
     let got: Vec<_> = message.headers().ok_or("no headers")?.iter().collect();
     let sent: Vec<_> = headers.iter().collect();
     let is_same = got == sent && message.key().is_none() && message.payload().is_none();
-    is_same.then_some(()).ok_or_else(|| format!("{message:?} has other headers, or a key, or a value").into())
+    is_same
+        .then_some(())
+        .ok_or_else(|| format!("expected {message:?} to have the headers sent, no key and no value").into())
 }
 
 async fn commits() -> Outcome {
@@ -91,7 +97,7 @@ async fn commits() -> Outcome {
         let consumer = consumer(&group, &topic)?;
         let message = consumer.recv().await?;
         if message.offset() != expected {
-            return Err(format!("begins at {} and not at {expected}", message.offset()).into());
+            return Err(format!("the consumer started at offset {} instead of {expected}", message.offset()).into());
         }
         consumer.commit_message(&message, CommitMode::Sync)?;
     }
@@ -115,13 +121,13 @@ async fn transactions() -> Outcome {
     for expected in ["a", "c"] {
         let message = consumer.recv().await?;
         if message.payload() != Some(expected.as_bytes()) {
-            return Err(format!("{message:?} and not {expected}").into());
+            return Err(format!("got {message:?} instead of {expected}").into());
         }
     }
     Ok(())
 }
 
-/// In a task of its own: a client that never comes back from a call costs this scenario and no other.
+/// Runs a scenario in its own task and prints the result. A client call that hangs then fails only this scenario.
 async fn scenario(name: &str, body: impl Future<Output = Outcome> + Send + 'static) {
     match tokio::time::timeout(Duration::from_secs(30), tokio::spawn(body)).await {
         Ok(Ok(Ok(()))) => println!("ok {name}"),
@@ -145,6 +151,6 @@ async fn main() {
     } else {
         println!("skipped transactions the broker does not offer API 24");
     }
-    // Without waiting for tasks that hang.
+    // Exit without waiting for tasks that hang.
     std::process::exit(0);
 }

@@ -1,6 +1,6 @@
-//! A bad day for Kafka, as a test: a partition gets another leader, and an answer is lost.
+//! Testing an application against Kafka failures: a partition changes its leader, and a response is lost.
 //!
-//! What happens to a real cluster now and then happens here to the request that the test names, each time it is run.
+//! A real cluster has such failures occasionally. Here they hit the request that the test chooses, on every run.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use rdkafka::producer::{FutureProducer, FutureRecord};
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
 
-/// What is to be tested: it sends one invoice after the other, and must not send one twice.
+/// The code under test: sends three invoices in order, and must not store any of them twice.
 async fn send_invoices(brokers: &str, is_idempotent: bool) -> Outcome {
     let producer: FutureProducer = ClientConfig::new()
         .set("bootstrap.servers", brokers)
@@ -32,21 +32,21 @@ fn kafka() -> headwater::Result<(Broker, Port)> {
 }
 
 #[tokio::test]
-async fn each_invoice_is_sent_once_on_a_bad_day_too() -> Outcome {
+async fn each_invoice_is_stored_once_despite_faults() -> Outcome {
     let (broker, port) = kafka()?;
     port.script(Fault::leader_change("invoices", 0))?;
     port.script(Fault::lose_answer(Api::Produce).topic("invoices").times(2))?;
 
     send_invoices(&port.addr().to_string(), true).await?;
 
-    port.wait_for_faults(Duration::ZERO)?; // it was hit by all of them
+    port.wait_for_faults(Duration::ZERO)?; // checks that every fault fired
     assert_eq!(broker.topic("invoices").open()?.offsets(0)?, 0..3);
     Ok(())
 }
 
-/// Without idempotence the service has a defect that no test with a healthy broker finds. This one does.
+/// Without idempotence the service has a bug that a test with a healthy broker cannot find.
 #[tokio::test]
-async fn without_idempotence_the_same_test_finds_an_invoice_that_was_sent_twice() -> Outcome {
+async fn lost_response_duplicates_invoice_without_idempotence() -> Outcome {
     let (broker, port) = kafka()?;
     port.script(Fault::lose_answer(Api::Produce))?;
 

@@ -1,16 +1,16 @@
-//! Headwater as a test double: a program that talks to Kafka is tested without one.
+//! Headwater as a test double: an application that uses Kafka is tested without a Kafka cluster.
 //!
-//! Each test has a broker of its own, in memory, on a port that was free. It is there within milliseconds, and gone with
-//! the test.
+//! Each test has its own in-memory broker on a free port. The broker starts within milliseconds and stops with the
+//! test.
 
 use headwater::{Broker, Port, Record, Start};
+use rdkafka::Message;
 use rdkafka::config::ClientConfig;
 use rdkafka::consumer::{CommitMode, Consumer, StreamConsumer};
 use rdkafka::producer::{FutureProducer, FutureRecord};
-use rdkafka::Message;
 use std::time::Duration;
 
-/// What is to be tested: it takes an order, and sends an invoice.
+/// The code under test: consumes one order and produces an invoice.
 async fn bill_one(brokers: &str) -> Result<(), Box<dyn std::error::Error>> {
     let mut config = ClientConfig::new();
     config.set("bootstrap.servers", brokers).set("group.id", "billing").set("auto.offset.reset", "earliest");
@@ -26,7 +26,7 @@ async fn bill_one(brokers: &str) -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// A broker with the topics of the program under test.
+/// Starts a broker with the topics that the application needs.
 fn kafka() -> headwater::Result<(Broker, Port)> {
     let broker = Broker::in_memory()?;
     broker.topic("orders").create()?;
@@ -38,7 +38,7 @@ fn kafka() -> headwater::Result<(Broker, Port)> {
 #[tokio::test]
 async fn an_order_becomes_an_invoice() -> Result<(), Box<dyn std::error::Error>> {
     let (broker, port) = kafka()?;
-    // The test has the topics at hand: no client is needed to fill them, nor to look into them.
+    // The test accesses the topics directly, so it needs no Kafka client to fill or inspect them.
     broker.topic("orders").open()?.producer()?.send(Record::new(b"2 chairs").key(b"customer-9"))?;
 
     bill_one(&port.addr().to_string()).await?;

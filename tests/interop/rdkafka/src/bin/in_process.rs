@@ -1,14 +1,15 @@
-//! Reads in this process what the clients have sent over the port: `in_process DIR`, once the daemon has ended.
+//! Reads, through the in-process API, the records that the Kafka clients produced. Run `in_process DIR` after the
+//! daemon has stopped.
 //!
-//! Batches are kept as clients made them, so each client's compression is taken apart here by our own means. Prints what
-//! scenarios.py describes.
+//! Batches are stored as the clients encoded them, so this tests Headwater's decompression of each client's output. The
+//! output format is described in scenarios.py.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use headwater::{Broker, Result, Start};
 
-/// Reads a topic to its end, and says how many records it has and how many it should have.
+/// Reads a topic to its end. Returns the number of non-empty records read, and the number expected from its offsets.
 fn read(broker: &Broker, name: &str) -> Result<(u64, u64)> {
     let topic = broker.topic(name).open()?;
     let mut ends = 0;
@@ -25,7 +26,7 @@ fn read(broker: &Broker, name: &str) -> Result<(u64, u64)> {
 }
 
 fn main() -> Result<()> {
-    let dir = std::env::args().nth(1).expect("a directory is given");
+    let dir = std::env::args().nth(1).expect("usage: in_process DIR");
     println!("client headwater(in-process) of-this-tree");
     let broker = Broker::open(dir)?;
     let mut codecs = BTreeMap::from(["none", "gzip", "snappy", "lz4", "zstd"].map(|codec| (codec, (0, Vec::new()))));
