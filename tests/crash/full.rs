@@ -113,11 +113,7 @@ fn recovery_takes_no_space_and_works_on_a_full_disk() {
             let acked = |topic: &Topic| values(topic).iter().filter(|value| *value == b"acked").count();
             assert_eq!(acked(&topic), 2, "{allocation:?} {case}");
             assert!(used(&after) <= before, "{allocation:?} {case}: recovery used extra space");
-            topic
-                .producer()
-                .expect("a producer")
-                .send(Record::new("send after freeing space"))
-                .expect("space is available again");
+            topic.producer().expect("a producer").send(Record::new("acked")).expect("space is available again");
             let broker = image::open(&after.crash(0)).expect("a broker");
             assert_eq!(acked(&broker.topic("t").open().expect("the topic")), 3, "{allocation:?} {case}");
         }
