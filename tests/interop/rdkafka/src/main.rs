@@ -19,10 +19,7 @@ const WAIT: Duration = Duration::from_secs(20);
 
 fn config() -> ClientConfig {
     let mut config = ClientConfig::new();
-    config.set(
-        "bootstrap.servers",
-        std::env::var("BROKER must be set to the broker's address").expect("BROKER is the address"),
-    );
+    config.set("bootstrap.servers", std::env::var("BROKER").expect("BROKER holds the broker address"));
     config
 }
 
