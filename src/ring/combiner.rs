@@ -1,7 +1,7 @@
-//! One writer at a time, and whoever holds the pen writes for the others.
+//! Flat combining: one thread writes at a time, and the lock holder also writes the items of the other threads.
 //!
-//! Under contention this is several times faster than a lock that everybody takes in turn: the writer's state stays
-//! on one core, and a run of items becomes one batch.
+//! Under contention this is several times faster than a mutex that each thread takes in turn. The writer's state stays
+//! in one core's cache, and a run of consecutive items becomes one batch.
 
 use std::sync::Arc;
 
@@ -12,55 +12,62 @@ use crate::ring::first_panic::FirstPanic;
 use crate::ring::mpsc::{Drain, Queue};
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 
-/// What is done with the items, by one thread at a time.
+/// The destination of a [`Combiner`]'s items. Only one thread calls it at a time.
 ///
-/// A panic in either method goes on in the thread that holds the pen, after it has served everybody and let go; the
-/// item is gone. The writer is used again afterwards, so it keeps itself whole.
+/// If either method panics, the item being written is lost. The panic is resumed on the thread that holds the combiner
+/// lock, after that thread has written the remaining items and unlocked. The writer is used again afterwards, so it
+/// must stay consistent across a panic.
 pub(crate) trait Writer {
-    /// What is submitted.
+    /// The type of the submitted items.
     type Item;
 
-    /// Takes the next item. Must not submit to its own combiner.
+    /// Writes the next item. Must not submit to the combiner that owns this writer.
     fn write(&mut self, item: Self::Item);
 
-    /// Ends a run of writes: called before the pen is let go, and at least once every capacity's worth of items.
+    /// Finishes a run of writes. The combiner calls this before it unlocks, and at least once per queue capacity of
+    /// items.
     fn end_run(&mut self);
 }
 
-/// A writer behind a pen, with a queue in front of it.
+/// A [`Writer`] behind a lock, with a queue for the items of threads that do not get the lock.
 ///
-/// Every item is written exactly once, in the order of each submitting thread. None is stranded: by the time all
-/// calls have returned, all their items are written. An item may still be in the queue when its own `submit` returns,
-/// but then another thread is inside a call and will write it before that call returns.
+/// Every item is written exactly once, and each thread's items are written in submission order. No item is stranded:
+/// once all calls have returned, all items have been written. An item may still be queued when its own `submit`
+/// returns, but then another thread is inside a call and will write the item before that call returns.
 ///
-/// Why none is stranded: a submitter publishes its item, fences, and tries the pen. The holder lets go of the pen,
-/// fences, and looks at the queue. Whichever fence comes first, one of them sees the other. Only where another thread
-/// has announced that it will take the pen does the holder leave without looking: the pen passes to that thread after
-/// us, and it looks. An item behind one that is claimed and not yet published is left to the thread that claimed,
-/// which tries the pen in its turn.
+/// No item is stranded for these reasons:
+/// - A submitter publishes its item, fences, and tries to lock. The holder unlocks, fences, and rechecks the queue.
+///   Whichever fence comes first, either the submitter sees the unlock or the holder sees the item.
+/// - The holder skips the recheck only if another thread has announced that it is waiting for the lock. That thread
+///   acquires the lock later and takes over the duty to recheck.
+/// - An item can be queued after a position that is claimed but not yet published. The thread that claimed that
+///   position tries to lock after publishing, so it is responsible for both items.
 pub(crate) struct Combiner<W: Writer> {
     queue: Arc<Queue<W::Item>>,
-    /// Guards the writer and the queue's one consumer. The writer's own locks are taken under it, never around it.
+    /// The combiner lock, which guards the writer and the queue's consumer. Lock order: the writer's own locks are
+    /// taken while this one is held, never the reverse.
     pen: CachePadded<Mutex<Desk<W>>>,
-    /// Threads that have announced that they will take the pen. Each comes off under the pen.
+    /// Number of threads that have announced that they are waiting for the lock. Each thread decrements it while
+    /// holding the lock.
     announced: CachePadded<AtomicUsize>,
-    /// The holder has served others for long: the next submitter should take over. A request that outlives its holder
-    /// costs one submitter one wait.
+    /// Set when the holder has been writing for other threads for a long time and wants the next submitter to take
+    /// over. If the flag is still set after that holder has left, the only cost is that one submitter waits for the
+    /// lock once.
     is_tired: AtomicBool,
 }
 
-/// What the pen gives access to.
+/// The state that the combiner lock guards.
 struct Desk<W: Writer> {
     writer: W,
     drain: Drain<W::Item>,
 }
 
-/// Capacities of the queue that a holder writes, after which it asks to be relieved. One under loom, so that it
-/// happens.
+/// Number of queue capacities that a holder writes before it requests a handoff. The models use 1 so that they reach
+/// the handoff.
 const RUNS_MAX: usize = if IS_MODEL { 1 } else { 4 };
 
 impl<W: Writer> Combiner<W> {
-    /// A combiner with a queue of `capacity` items.
+    /// Creates a combiner whose queue holds `capacity` items.
     ///
     /// # Panics
     /// If `capacity` is not a power of two of at least 2.
@@ -74,10 +81,10 @@ impl<W: Writer> Combiner<W> {
         }
     }
 
-    /// Has the item written, by this thread or by the one that holds the pen.
+    /// Submits an item, which either this thread or the current lock holder will write.
     ///
-    /// Does not wait, unless the queue is full or the holder has asked to be relieved: then it waits for the pen. A
-    /// thread that gets the pen writes what others submit in the meantime, up to about [`RUNS_MAX`] capacities.
+    /// This waits for the lock only if the queue is full or the holder has requested a handoff. A thread that gets the
+    /// lock also writes the items that other threads submit meanwhile, up to about [`RUNS_MAX`] queue capacities.
     pub(crate) fn submit(&self, item: W::Item) {
         match self.queue.push(item) {
             Ok(()) => {
@@ -91,10 +98,10 @@ impl<W: Writer> Combiner<W> {
         }
     }
 
-    /// Takes the pen, writes what was submitted before, and lets `f` at the writer.
+    /// Takes the lock, writes all earlier submissions, and calls `f` with the writer.
     ///
-    /// What this thread submitted earlier is written before `f` runs, and so is what any call submitted that returned
-    /// before this one began. `f` must not come back to the same combiner.
+    /// Earlier submissions are this thread's own, and those of every call that returned before this one began. `f` must
+    /// not call this combiner, because the lock is not reentrant.
     pub(crate) fn with<R>(&self, f: impl FnOnce(&mut W) -> R) -> R {
         let mut panics = FirstPanic::default();
         let mut desk = self.take();
@@ -107,10 +114,11 @@ impl<W: Writer> Combiner<W> {
             self.serve(desk, &mut panics);
         }
         panics.resume();
-        result.expect("where `f` panicked, the panic has gone on")
+        result.expect("`f` has a result, because a panic in `f` was resumed above")
     }
 
-    /// Tries the pen after a push. `None`: the holder will see the item before it leaves.
+    /// Tries to take the lock after a push. Returns `None` if another thread holds it and is sure to see the pushed
+    /// item. If the holder has requested a handoff, waits for the lock instead.
     fn offer(&self) -> Option<MutexGuard<'_, Desk<W>>> {
         if is_seeded(Bug::CombinerNeverOffers) {
             return None;
@@ -121,42 +129,47 @@ impl<W: Writer> Combiner<W> {
         if is_seeded(Bug::CombinerOffersUnfenced) {
             return None;
         }
-        // SeqCst: our item's stamp, stored before, and the failed try below are on opposite sides, as are the
-        // holder's letting go and its look at the stamp around the fence in `look_again`: one sees the other.
-        // It is spared above, since a try that succeeds proves by itself that nobody relies on us any more.
+        // This thread stores the item's stamp, fences, and tries to lock. The holder unlocks, fences, and loads the
+        // stamp. So at least one of the two sees the other's store. The first attempt above needs no fence: if it
+        // succeeds, this thread writes the item itself.
+        // SeqCst: pairs with the fence in `recheck_queue`.
         fence(Ordering::SeqCst);
         if let Some(desk) = self.pen.try_lock() {
             return Some(desk);
         }
-        // Relaxed, twice: a request that is seen late is seen by the next; the swap lets one thread answer.
+        // Relaxed (both): a later submitter sees a request that this one misses. The swap lets only one thread accept
+        // it.
         if self.is_tired.load(Ordering::Relaxed) && self.is_tired.swap(false, Ordering::Relaxed) {
             return Some(self.take());
         }
         None
     }
 
-    /// Waits for the pen. Who comes through here must look again after letting go, or be relieved.
+    /// Blocks until it has the lock. After unlocking, the caller must recheck the queue, unless another thread has
+    /// announced that it is waiting for the lock.
     fn take(&self) -> MutexGuard<'_, Desk<W>> {
         if let Some(desk) = self.pen.try_lock() {
             return desk;
         }
-        // Relaxed, here and below: a count is exact by itself, and who reads it holds the pen: an announcement that was
-        // taken back under the pen before is seen so, one that stands will be followed by a look at the queue.
+        // The counter is only read while the lock is held. The lock orders every earlier decrement before that read, so
+        // a counted thread has yet to acquire the lock and will check the queue.
+        // Relaxed is therefore enough, here and below: read-modify-write operations keep the count exact.
         self.announced.fetch_add(1, Ordering::Relaxed);
         let desk = self.pen.lock();
         if !is_seeded(Bug::CombinerStaysAnnounced) {
-            self.announced.fetch_sub(1, Ordering::Relaxed); // Relaxed: under the pen, as said above.
+            self.announced.fetch_sub(1, Ordering::Relaxed); // Relaxed: ordered by the lock.
         }
         desk
     }
 
-    /// Whether another thread will take the pen after its holder, who shows it.
+    /// Returns whether another thread is waiting for the lock. The guard argument proves that the caller holds the
+    /// lock.
     fn is_announced(&self, _holding: &MutexGuard<'_, Desk<W>>) -> bool {
-        // Relaxed: as in `take`.
+        // Relaxed: ordered by the lock, as explained in `lock_announced`.
         self.announced.load(Ordering::Relaxed) > 0
     }
 
-    /// Writes for everybody until nothing is left or another thread has announced that it goes on.
+    /// Writes queued items until the queue is empty or another thread has announced that it will take the lock.
     fn serve<'a>(&'a self, mut desk: MutexGuard<'a, Desk<W>>, panics: &mut FirstPanic) {
         let run_max = self.queue.capacity();
         let mut served = 0;
@@ -164,7 +177,8 @@ impl<W: Writer> Combiner<W> {
             let taken = desk.run(run_max, panics);
             served += taken;
             if served >= RUNS_MAX * run_max {
-                // Relaxed: a request, not a hand-over; only an announcement lets us leave early.
+                // Relaxed: this is only a request. The holder still may not leave until another thread announces
+                // itself.
                 self.is_tired.store(true, Ordering::Relaxed);
             }
             let is_relieved = self.is_announced(&desk);
@@ -182,13 +196,14 @@ impl<W: Writer> Combiner<W> {
         }
     }
 
-    /// Looks at the queue after letting go of the pen; takes it again if there is something nobody else holds it for.
+    /// Checks the queue after unlocking. Returns the lock again if there is an item to write and no other thread has
+    /// taken the lock.
     fn look_again(&self) -> Option<MutexGuard<'_, Desk<W>>> {
         if is_seeded(Bug::CombinerLeavesUnseen) {
             return None;
         }
         if !is_seeded(Bug::CombinerLooksUnfenced) {
-            // SeqCst: pairs with the fence in `offer`.
+            // SeqCst: pairs with the fence in `try_lock_after_push`.
             fence(Ordering::SeqCst);
         }
         if self.queue.is_empty() { None } else { self.pen.try_lock() }
@@ -196,8 +211,8 @@ impl<W: Writer> Combiner<W> {
 }
 
 impl<W: Writer> Desk<W> {
-    /// Writes what is published, at most `run_max` items and none behind one whose write panics, and ends the run.
-    /// Returns how many were taken.
+    /// Writes up to `run_max` published items and ends the run. Stops early if a write panics. Returns the number of
+    /// items that were popped.
     fn run(&mut self, run_max: usize, panics: &mut FirstPanic) -> usize {
         let mut taken = 0;
         panics.run(|| {
@@ -214,10 +229,11 @@ impl<W: Writer> Desk<W> {
         taken
     }
 
-    /// Writes everything that was claimed before this call, so that nothing written next overtakes it.
+    /// Writes every item whose queue position was claimed before this call, so that the next write cannot overtake
+    /// them.
     fn catch_up(&mut self, panics: &mut FirstPanic) {
         let end = self.drain.claimed_end();
-        // Again after a panic: that item is gone, and what comes next must not overtake the others.
+        // Continue after a panic. That item is lost, but the remaining items must still precede the next write.
         while panics
             .run(|| {
                 while let Some(item) = self.drain.pop_below(end) {
@@ -237,18 +253,18 @@ mod tests {
 
     use super::*;
 
-    /// What a writer was told: items, and `None` for the end of a run.
+    /// A writer that records its calls: `Some` for an item and `None` for the end of a run.
     #[derive(Default)]
     struct Journal(Vec<Option<u32>>);
 
-    /// The item that no journal can write.
+    /// An item that makes `RecordingWriter::write` panic.
     const BAD: u32 = u32::MAX;
 
     impl Writer for Journal {
         type Item = u32;
 
         fn write(&mut self, item: u32) {
-            assert_ne!(item, BAD, "a bad item");
+            assert_ne!(item, BAD, "deliberate panic on the bad item");
             self.0.push(Some(item));
         }
 
@@ -263,44 +279,44 @@ mod tests {
         }
     }
 
-    /// Runs `meanwhile` while another thread holds the pen, in a `with` that then ends by `ending`. Returns whether
-    /// that `with` panicked.
+    /// Runs `meanwhile` while another thread holds the lock inside `with`. That thread then runs `ending`. Returns
+    /// whether its `with` call panicked.
     fn while_held(combiner: &Combiner<Journal>, ending: fn(&mut Journal), meanwhile: impl FnOnce()) -> bool {
         let (held, is_held) = mpsc::channel();
         let (let_go, may_let_go) = mpsc::channel();
         thread::scope(|scope| {
             let holder = scope.spawn(move || {
                 combiner.with(|writer| {
-                    held.send(()).expect("the test waits");
-                    may_let_go.recv().expect("the test says so");
+                    held.send(()).expect("the test should be waiting");
+                    may_let_go.recv().expect("the test should release the holder");
                     ending(writer);
                 });
             });
-            is_held.recv().expect("the pen is taken");
+            is_held.recv().expect("the holder should take the lock");
             meanwhile();
-            let_go.send(()).expect("the holder waits");
+            let_go.send(()).expect("the holder should be waiting");
             holder.join().is_err()
         })
     }
 
     #[test]
-    fn an_undisturbed_submitter_writes_its_own_and_ends_each_run() {
+    fn uncontended_submit_writes_item_and_ends_run() {
         let combiner = Combiner::new(4, Journal::default());
         combiner.submit(1);
         combiner.submit(2);
         assert_eq!(combiner.with(|writer| writer.0.clone()), [Some(1), None, Some(2), None]);
-        assert_eq!(combiner.with(|writer| writer.0.len()), 5, "the call before ended a run of its own");
+        assert_eq!(combiner.with(|writer| writer.0.len()), 5, "the previous `with` should end a run too");
     }
 
     #[test]
-    fn a_submitter_does_not_wait_for_the_holder_who_writes_for_it_in_one_run() {
+    fn holder_writes_items_of_nonblocking_submitters_in_one_run() {
         let combiner = Combiner::new(4, Journal::default());
         assert!(!while_held(&combiner, |writer| writer.write(0), || (1..=3).for_each(|n| combiner.submit(n))));
         assert_eq!(combiner.with(|writer| writer.0.clone()), [Some(0), None, Some(1), Some(2), Some(3), None]);
     }
 
     #[test]
-    fn a_submitter_that_finds_the_queue_full_waits_and_keeps_its_order() {
+    fn submit_to_full_queue_blocks_and_keeps_order() {
         let combiner = Arc::new(Combiner::new(2, Journal::default()));
         let mut submitter = None;
         while_held(
@@ -309,28 +325,28 @@ mod tests {
             || {
                 let other = Arc::clone(&combiner);
                 submitter = Some(thread::spawn(move || (0..5).for_each(|n| other.submit(n))));
-                // It has filled the queue and now waits for the pen.
+                // Wait until the submitter has filled the queue and is blocked on the lock.
                 while combiner.announced.load(Ordering::Relaxed) == 0 {
                     thread::yield_now();
                 }
             },
         );
-        submitter.expect("it was started").join().expect("it does not panic");
+        submitter.expect("the submitter was spawned").join().expect("the submitter should not panic");
         assert_eq!(combiner.with(|writer| writer.items()), [0, 1, 2, 3, 4]);
     }
 
     #[test]
-    fn an_item_whose_write_panics_is_gone_alone_and_its_panic_goes_on_at_the_holder() {
+    fn write_panic_loses_one_item_and_propagates_to_holder() {
         let combiner = Combiner::new(4, Journal::default());
         let has_panicked =
             while_held(&combiner, |_| {}, || [1, BAD, 2, BAD].into_iter().for_each(|n| combiner.submit(n)));
-        assert!(has_panicked, "the panic went on in the thread that wrote");
+        assert!(has_panicked, "the panic should propagate on the lock holder's thread");
         combiner.submit(3);
         assert_eq!(combiner.with(|writer| writer.items()), [1, 2, 3]);
     }
 
     #[test]
-    fn whoever_takes_the_pen_finds_everything_before_it_written_even_past_a_panic() {
+    fn with_writes_earlier_items_first_despite_panic() {
         let combiner = Arc::new(Combiner::new(4, Journal::default()));
         let (found, finds) = mpsc::channel();
         let mut taker = None;
@@ -346,21 +362,22 @@ mod tests {
                 }
             },
         );
-        let outcome = taker.expect("it was started").join();
-        assert!(outcome.is_err(), "the panic goes on in the thread that wrote");
-        assert_eq!(finds.recv().expect("its own call was made"), [1, 2]);
+        let outcome = taker.expect("the thread was spawned").join();
+        assert!(outcome.is_err(), "the panic should propagate on the lock holder's thread");
+        assert_eq!(finds.recv().expect("the closure should still run"), [1, 2]);
     }
 
     #[test]
-    fn a_panic_of_the_one_who_took_the_pen_strands_nobody() {
+    fn panic_in_with_strands_no_items() {
         let combiner = Combiner::new(4, Journal::default());
-        assert!(while_held(&combiner, |_| panic!("of the holder"), || combiner.submit(1)));
-        combiner.pen.try_lock().map(|desk| assert_eq!(desk.writer.0, [None, Some(1), None])).expect("the pen is free");
-        catch_unwind(AssertUnwindSafe(|| combiner.submit(BAD))).expect_err("the panic goes on");
-        combiner.pen.try_lock().map(|desk| assert_eq!(desk.writer.items(), [1])).expect("the pen is free");
+        assert!(while_held(&combiner, |_| panic!("deliberate panic in the holder"), || combiner.submit(1)));
+        combiner.pen.try_lock().map(|desk| assert_eq!(desk.writer.0, [None, Some(1), None])).expect("the lock should be free");
+        catch_unwind(AssertUnwindSafe(|| combiner.submit(BAD))).expect_err("the panic should propagate");
+        combiner.pen.try_lock().map(|desk| assert_eq!(desk.writer.items(), [1])).expect("the lock should be free");
     }
 
-    /// Keeps its first writing thread busy: it does not go on before there is more to write, or somebody to go on.
+    /// A writer that keeps its first thread busy. Each write on that thread waits until there is another item, or until
+    /// another thread is waiting for the lock.
     #[derive(Default)]
     struct Unending {
         combiner: OnceLock<Weak<Combiner<Unending>>>,
@@ -379,7 +396,7 @@ mod tests {
             }
             self.written_by_first += 1;
             self.is_busy.store(true, Ordering::Relaxed);
-            let combiner = self.combiner.get().and_then(Weak::upgrade).expect("set before the first item");
+            let combiner = self.combiner.get().and_then(Weak::upgrade).expect("the combiner is set before the first item");
             while !is_last && combiner.queue.is_empty() && combiner.announced.load(Ordering::Relaxed) == 0 {
                 thread::yield_now();
             }
@@ -389,35 +406,36 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_whom_others_keep_busy_hands_the_pen_over() {
+    fn busy_holder_hands_lock_to_a_submitter() {
         const CAPACITY: usize = 4;
         const FED: usize = 10_000;
         let is_busy = Arc::new(AtomicBool::new(false));
         let writer = Unending { is_busy: Arc::clone(&is_busy), ..Unending::default() };
         let combiner = Arc::new(Combiner::new(CAPACITY, writer));
-        combiner.with(|writer| writer.combiner.set(Arc::downgrade(&combiner))).expect("set once");
+        combiner.with(|writer| writer.combiner.set(Arc::downgrade(&combiner))).expect("the combiner is set only once");
         thread::scope(|scope| {
             let holder = scope.spawn(|| combiner.submit(false));
             while !is_busy.load(Ordering::Relaxed) {
                 thread::yield_now();
             }
             for n in 1..=FED {
-                // One at a time: a full queue would have us wait for the pen, and that relieves the holder too.
+                // Submit one item at a time. A full queue would make this thread wait for the lock, which would also
+                // relieve the holder.
                 while !combiner.queue.is_empty() {
                     thread::yield_now();
                 }
                 combiner.submit(n == FED);
             }
-            holder.join().expect("the holder comes back");
+            holder.join().expect("the holder should not panic");
         });
         let written = combiner.with(|writer| writer.written_by_first);
-        // A run may begin just before the request and one more item arrive just before the announcement.
+        // A run may start just before the handoff request, and one more item may arrive just before the announcement.
         let bound = CAPACITY * (RUNS_MAX + 2);
-        assert!(written <= bound, "the holder wrote {written} items, more than about {bound}, before it was relieved");
+        assert!(written <= bound, "the holder wrote {written} items before the handoff; expected at most {bound}");
     }
 
     #[test]
-    fn with_more_threads_than_cores_every_item_is_written_once_in_its_threads_order() {
+    fn contended_combiner_writes_each_item_once_in_thread_order() {
         const THREADS: u32 = 8;
         const EACH: u32 = 20_000;
         let combiner = Combiner::new(64, Journal::default());
@@ -427,7 +445,7 @@ mod tests {
                 scope.spawn(move || {
                     for n in 0..EACH {
                         let item = thread * EACH * 2 + n;
-                        // Every thread mixes both ways in; order holds across them.
+                        // Each thread mixes `with` and `submit`. Its order must hold across both.
                         if n % 97 == thread {
                             combiner.with(|writer| writer.write(item))
                         } else {
@@ -437,14 +455,14 @@ mod tests {
                 });
             }
         });
-        // Without `with`, which would write what was stranded.
-        let desk = combiner.pen.try_lock().expect("nobody holds the pen any more");
+        // Avoid `with`, which would write stranded items and hide the bug.
+        let desk = combiner.pen.try_lock().expect("the lock should be free");
         let items = desk.writer.items();
-        assert_eq!(items.len(), (THREADS * EACH) as usize, "none was stranded");
+        assert_eq!(items.len(), (THREADS * EACH) as usize, "no item should be stranded");
         for thread in 0..THREADS {
             let own: Vec<u32> =
                 items.iter().filter(|item| *item / (EACH * 2) == thread).map(|n| n % (EACH * 2)).collect();
-            assert!(own.iter().copied().eq(0..EACH), "thread {thread} finds its items once and in its order");
+            assert!(own.iter().copied().eq(0..EACH), "items of thread {thread} are missing, duplicated or out of order");
         }
     }
 }

@@ -1,22 +1,23 @@
-//! Keeps the first panic of several steps that must all happen.
+//! Defers a panic until a sequence of mandatory steps has finished.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-/// The first panic among steps that must all happen, kept until the last of them is done.
+/// The first panic in a sequence of steps that must all run. It is stored until the last step has finished.
 #[derive(Default)]
 pub(crate) struct FirstPanic(Option<Box<dyn Any + Send>>);
 
 impl FirstPanic {
-    /// Runs a step; `None` if it panicked.
+    /// Runs `step` and returns its result, or `None` if it panicked.
     pub(crate) fn run<R>(&mut self, step: impl FnOnce() -> R) -> Option<R> {
-        // Unwind safety is the owner's to give: what a step leaves half done is seen by the next step too.
+        // The caller is responsible for unwind safety: later steps see any state that this step leaves half updated.
         match catch_unwind(AssertUnwindSafe(step)) {
             Ok(result) => Some(result),
             Err(panic) => {
                 match &self.0 {
                     None => self.0 = Some(panic),
-                    // Its destructor is a stranger's and might panic in turn; the hook has reported it already.
+                    // Leak later payloads: their destructors are user code and could panic too. The panic hook has
+                    // already reported them.
                     Some(_) => std::mem::forget(panic),
                 }
                 None
@@ -24,7 +25,8 @@ impl FirstPanic {
         }
     }
 
-    /// Lets the panic go on, unless the thread is unwinding from another one already, which a second would abort.
+    /// Resumes the stored panic, if any. If the thread is already unwinding, the payload is leaked instead, because a
+    /// second panic would abort the process.
     pub(crate) fn resume(self) {
         match self.0 {
             Some(panic) if std::thread::panicking() => std::mem::forget(panic),
@@ -39,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_step_runs_and_the_first_panic_is_the_one_that_goes_on() {
+    fn all_steps_run_and_first_panic_is_resumed() {
         let mut steps = 0;
         let mut first = FirstPanic::default();
         assert_eq!(first.run(|| 7), Some(7));
@@ -50,7 +52,7 @@ mod tests {
             });
             assert_eq!(outcome, None::<()>);
         }
-        let panic = catch_unwind(AssertUnwindSafe(|| first.resume())).expect_err("the first panic goes on");
+        let panic = catch_unwind(AssertUnwindSafe(|| first.resume())).expect_err("the first panic should be resumed");
         assert_eq!((steps, panic.downcast_ref::<&str>()), (2, Some(&"one")));
     }
 }

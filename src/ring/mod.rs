@@ -1,11 +1,12 @@
-//! Lock-free mechanisms under a partition: a bounded queue, a [`Combiner`] in which whoever holds the pen
-//! writes for the others, and a [`Notify`] that costs next to nothing while nobody waits.
+//! Low-level concurrency primitives: a bounded lock-free queue, a flat [`Combiner`] whose lock holder also writes for
+//! the other threads, a [`Notify`] that is almost free when there are no waiters, and the multicast ring behind memory
+//! topics.
 //!
-//! They know no records and no files. What another thread can see of them goes through `crate::platform::sync`, so the models
-//! in `loom_tests` run this very code.
+//! These types are generic and do no I/O. All of their shared state uses `crate::platform::sync`, so the loom and
+//! shuttle models run the production code.
 
-// The one place besides `storage::mmap`: a slot is written by one thread and read by another, with nothing but its
-// stamp between them. `slot` holds all of it, `queue` says why it is allowed.
+// Only this module and `storage::mmap` may use `unsafe`. One thread writes a slot and another reads it, synchronized by
+// atomics alone. The invariants that make this sound are listed in `mpsc` (MPSC-n) and `multicast` (RING-n).
 #![allow(unsafe_code)]
 
 mod seeded_bugs;

@@ -1,7 +1,7 @@
-//! A bounded queue: any number of producers, one consumer, no locks.
+//! A bounded, lock-free, multi-producer single-consumer queue.
 //!
-//! Dmitry Vyukov's bounded queue with one consumer. A stamp in each slot says whose turn it is, so a producer that
-//! finds no room has touched nothing and gives the value back.
+//! This is Dmitry Vyukov's bounded queue, restricted to one consumer. A stamp in each slot identifies the slot's owner.
+//! A producer that finds the queue full has modified nothing, so it can simply return the value.
 
 use std::sync::Arc;
 use std::{fmt, hint};
@@ -13,37 +13,38 @@ use crate::ring::first_panic::FirstPanic;
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 use crate::ring::slot::Slot;
 
-/// The producers' end of a bounded queue, and its memory.
+/// The storage and the producer side of a bounded MPSC queue.
 ///
-/// Positions are counted from 0 and never reused; position `p` lives in slot `p % capacity`.
+/// Positions count up from 0 and are never reused. Position `p` is stored in slot `p % capacity`.
 ///
 /// Invariants:
-/// - a position is claimed by one producer: `tail` moves only by compare-exchange from `p` to `p + 1`, and only
-///   after the stamp of slot `p` was seen to be `p`.
-/// - from the claim of `p` until stamp `p + 1` is stored, slot `p` is that producer's alone.
-/// - while the stamp is `p + 1` the slot holds the value of `p` and is the consumer's alone.
-/// - there is one consumer: a queue is made with its one [`Drain`], which is not `Clone` and pops by `&mut`.
-/// - nothing that may panic runs between a claim and its stamp, so once no producer is left every position
-///   below `tail` is published, and the live values are those from `head` to `tail`.
+/// - MPSC-1: exactly one producer claims each position. `tail` only moves by a compare-exchange from `p` to `p + 1`,
+///   and only after the producer has seen that the stamp of `p`'s slot is `p`.
+/// - MPSC-2: from claiming `p` until storing the stamp `p + 1`, that producer has exclusive access to the slot.
+/// - MPSC-3: while the stamp is `p + 1`, the slot holds the value of `p` and the consumer has exclusive access to it.
+/// - MPSC-4: there is only one consumer. Each queue is created with one [`Drain`], which is not `Clone` and needs
+///   `&mut self` to pop.
+/// - MPSC-5: nothing that can panic runs between a claim and the store of its stamp. So once all producers are gone,
+///   every position below `tail` has been published, and the live values are exactly those in `head..tail`.
 pub(crate) struct Queue<T> {
     /// The next position to be claimed.
     tail: CachePadded<AtomicU64>,
-    /// The next position to be popped. Stored by the consumer only.
+    /// The next position to be popped. Only the consumer stores it.
     head: CachePadded<AtomicU64>,
     slots: Box<[Slot<T>]>,
 }
 
-// SAFETY: values go from thread to thread, hence `T: Send`; a slot is touched by one thread at a time,
-// so no `&T` is ever shared and `T: Sync` is not needed.
+// SAFETY: values move between threads, which requires `T: Send`. Only one thread accesses a slot at a time (MPSC-2,
+// MPSC-3, MPSC-4), so no `&T` is ever shared and `T: Sync` is not needed.
 unsafe impl<T: Send> Sync for Queue<T> {}
 
 impl<T> Queue<T> {
-    /// A queue of `capacity` places and the one consumer's end of it.
+    /// Creates a queue with `capacity` slots, and its only consumer.
     ///
     /// # Panics
     /// If `capacity` is not a power of two of at least 2.
     pub(crate) fn new(capacity: usize) -> (Arc<Self>, Drain<T>) {
-        // With one slot, "holds p" and "free for p + capacity" would be the same stamp.
+        // With a single slot, "holds `p`" and "empty for `p + capacity`" would have the same stamp.
         assert!(capacity >= 2 && capacity.is_power_of_two(), "capacity {capacity} is not a power of two of at least 2");
         let queue = Arc::new(Self {
             tail: CachePadded::new(AtomicU64::new(0)),
@@ -54,67 +55,70 @@ impl<T> Queue<T> {
         (queue, drain)
     }
 
-    /// How many values have room.
+    /// Returns the maximum number of values in the queue.
     pub(crate) fn capacity(&self) -> usize {
         self.slots.len()
     }
 
-    /// Puts a value in. Lock-free: it waits for nobody, neither the consumer nor a producer that was interrupted.
+    /// Pushes a value. This is lock-free: it never waits for the consumer or for a preempted producer.
     ///
     /// # Errors
-    /// The value comes back when the queue is full.
+    /// Returns the value if the queue is full.
     pub(crate) fn push(&self, value: T) -> Result<(), T> {
-        // Relaxed: only a guess at where to look; the stamp and the compare-exchange decide.
+        // Relaxed: this is only a starting guess. The stamp and the compare-exchange validate it.
         let mut position = self.tail.load(Ordering::Relaxed);
         loop {
             let slot = self.slot(position);
             let stamp = slot.stamp();
             if stamp == position || is_seeded(Bug::QueueClaimsWithoutRoom) {
-                // Relaxed, twice: the claim only tells producers apart; what is handed over goes by the stamp.
+                // Relaxed (both): the claim only arbitrates between producers (MPSC-1). The stamp synchronizes the
+                // value.
                 match self.tail.compare_exchange_weak(position, position + 1, Ordering::Relaxed, Ordering::Relaxed) {
                     Ok(_) => {
-                        // SAFETY: the stamp was `position` and the compare-exchange has just claimed it.
+                        // SAFETY: the stamp was `position`, and the compare-exchange has just claimed that position
+                        // (MPSC-1).
                         unsafe { slot.fill(position, value) };
                         return Ok(());
                     }
                     Err(moved_to) => position = moved_to,
                 }
             } else if stamp < position {
-                // The slot still serves the lap before: the queue was full at the moment the stamp was read.
+                // The slot is still in use for the previous lap, so the queue was full when the stamp was loaded.
                 return Err(value);
             } else {
-                // Another producer has it; look further on.
-                position = self.tail.load(Ordering::Relaxed); // Relaxed: a guess, as above.
+                // Another producer has claimed this position. Retry at the current tail.
+                position = self.tail.load(Ordering::Relaxed); // Relaxed: again only a guess.
             }
         }
     }
 
-    /// Whether there is nothing to pop: the value at the head is not published.
+    /// Returns `true` if there is nothing to pop, that is, if the value at the head is not published.
     ///
-    /// It may be claimed, and values behind it may be published: they are reached by whoever publishes the head, so
-    /// a producer must ask for them to be popped after it has pushed. Between threads the answer is only as fresh as
-    /// the fences around it.
+    /// The head position may already be claimed, and later positions may be published. Those values only become
+    /// reachable when the head is published, so every producer must make sure that the queue is drained after its push.
+    /// Across threads, the result is only as current as the caller's fences make it.
     pub(crate) fn is_empty(&self) -> bool {
-        // Relaxed: an older head has a stamp of a later lap; then somebody else is popping, or has.
+        // Relaxed: a stale head points to a slot whose stamp belongs to a later lap, so the queue looks empty. That
+        // only happens if another thread is draining the queue or has drained it.
         let head = self.head.load(Ordering::Relaxed);
         self.slot(head).peek_stamp() != head + 1
     }
 
     fn slot(&self, position: u64) -> &Slot<T> {
-        // Cannot lose: the remainder is less than a slice's length.
+        // The cast cannot truncate: the remainder is less than the slice's length.
         &self.slots[(position & (self.slots.len() as u64 - 1)) as usize]
     }
 }
 
 impl<T> Drop for Queue<T> {
     fn drop(&mut self) {
-        // Relaxed, twice: `&mut self` says that nobody else is here.
+        // Relaxed (both): `&mut self` guarantees exclusive access.
         let (head, tail) = (self.head.load(Ordering::Relaxed), self.tail.load(Ordering::Relaxed));
         let mut panics = FirstPanic::default();
         for position in head..tail {
             let slot = self.slot(position);
             debug_assert_eq!(slot.stamp(), position + 1, "claimed position {position} was never published");
-            // SAFETY: nobody else is here, and every position from head to tail holds its value.
+            // SAFETY: `&mut self` gives exclusive access, and every position in `head..tail` holds a value (MPSC-5).
             let value = unsafe { slot.take(position + self.slots.len() as u64) };
             panics.run(|| drop(value));
         }
@@ -128,39 +132,41 @@ impl<T> fmt::Debug for Queue<T> {
     }
 }
 
-/// The consumer's end of a [`Queue`].
+/// The consumer side of a [`Queue`].
 #[derive(Debug)]
 pub(crate) struct Drain<T> {
     queue: Arc<Queue<T>>,
-    /// The next position to be popped: the queue's `head`, without asking.
+    /// The next position to be popped. A local copy of the queue's `head`, which saves an atomic load.
     head: u64,
 }
 
 impl<T> Drain<T> {
-    /// Takes the next value; `None` if it is not published.
+    /// Pops the next value, or returns `None` if it has not been published.
     pub(crate) fn pop(&mut self) -> Option<T> {
         let slot = self.queue.slot(self.head);
         if slot.stamp() != self.head + 1 {
             return None;
         }
-        // SAFETY: the stamp says that the value is published, and we are the one consumer.
+        // SAFETY: the stamp shows that the value is published (MPSC-3), and this is the only consumer (MPSC-4).
         let value = unsafe { slot.take(self.head + self.queue.slots.len() as u64) };
         self.head += 1;
-        // Relaxed: a hint for `is_empty`; the slot itself was handed back by its stamp.
+        // Relaxed: this is only a hint for `is_empty`. The stamp has already released the slot.
         self.queue.head.store(self.head, Ordering::Relaxed);
         Some(value)
     }
 
-    /// The end of what was claimed before this call, by this thread or by what happened before.
+    /// Returns a position that is greater than every position whose claim happens before this call.
     pub(crate) fn claimed_end(&self) -> u64 {
-        // Relaxed: a thread sees its own claims, and those it was told of, without any ordering here.
+        // Relaxed: by coherence, the load sees this thread's own claims and all claims that happen before it.
         self.queue.tail.load(Ordering::Relaxed)
     }
 
-    /// Takes the next value if its position is below `end`, which must be a claimed end. Where the value is claimed
-    /// and not yet published, waits for its producer, which is between two instructions of `push`.
+    /// Pops the next value if its position is below `end`, which must come from `claimed_end`.
+    ///
+    /// If the position is claimed but not yet published, this spins and then yields until it is. The wait is normally
+    /// short, because the producer is only a few instructions from the end of `push`.
     pub(crate) fn pop_below(&mut self, end: u64) -> Option<T> {
-        /// Turns after which the producer is taken to be off its core.
+        /// Number of spins after which the producer is assumed to be preempted, so that yielding is better.
         const SPINS: u32 = 64;
         if self.head >= end {
             return None;
@@ -189,7 +195,7 @@ mod tests {
     use crate::platform::sync::AtomicUsize;
 
     #[test]
-    fn a_full_queue_gives_the_value_back_and_takes_it_once_there_is_room() {
+    fn full_queue_returns_value_until_a_slot_is_free() {
         let (queue, mut drain) = Queue::new(4);
         for lap in 0..5 {
             assert!(queue.is_empty(), "lap {lap}");
@@ -205,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn the_consumer_can_stop_at_what_was_claimed_when_it_came() {
+    fn pop_below_stops_at_claimed_end() {
         let (queue, mut drain) = Queue::new(4);
         assert_eq!((queue.push('a'), queue.push('b')), (Ok(()), Ok(())));
         let end = drain.claimed_end();
@@ -215,26 +221,26 @@ mod tests {
     }
 
     #[test]
-    fn a_capacity_that_is_no_power_of_two_or_cannot_tell_full_from_empty_is_refused() {
+    fn capacity_below_two_or_not_power_of_two_panics() {
         for capacity in [0, 1, 3, 12] {
-            let refusal = catch_unwind(|| drop(Queue::<u8>::new(capacity))).expect_err("refused");
-            let words = refusal.downcast_ref::<String>().expect("a message");
+            let refusal = catch_unwind(|| drop(Queue::<u8>::new(capacity))).expect_err("invalid capacity should panic");
+            let words = refusal.downcast_ref::<String>().expect("panic payload should be a string");
             assert!(words.contains(&format!("capacity {capacity} is not")), "{words}");
         }
     }
 
-    /// Counts its drops, and panics in one of them.
+    /// A value that counts drops. Dropping the value numbered 2 panics.
     struct Fragile<'a>(usize, &'a AtomicUsize);
 
     impl Drop for Fragile<'_> {
         fn drop(&mut self) {
             self.1.fetch_add(1, Ordering::Relaxed);
-            assert_ne!(self.0, 2, "value 2 breaks when it is dropped");
+            assert_ne!(self.0, 2, "deliberate panic when dropping value 2");
         }
     }
 
     #[test]
-    fn dropping_a_queue_drops_what_is_in_it_once_even_past_a_drop_that_panics() {
+    fn dropped_queue_drops_each_value_once_despite_panic() {
         let dropped = AtomicUsize::new(0);
         let (queue, mut drain) = Queue::<Fragile>::new(4);
         for n in 0..6 {
@@ -243,15 +249,15 @@ mod tests {
             }
             assert!(queue.push(Fragile(n, &dropped)).is_ok());
         }
-        assert_eq!(dropped.load(Ordering::Relaxed), 2, "the two that were popped");
+        assert_eq!(dropped.load(Ordering::Relaxed), 2, "only the two popped values should be dropped");
         drop(queue);
         let outcome = catch_unwind(AssertUnwindSafe(|| drop(drain)));
-        assert!(outcome.is_err(), "the panic goes on");
-        assert_eq!(dropped.load(Ordering::Relaxed), 6, "the four that were in it, each once");
+        assert!(outcome.is_err(), "the panic should propagate");
+        assert_eq!(dropped.load(Ordering::Relaxed), 6, "the four queued values should be dropped once each");
     }
 
     #[test]
-    fn with_more_threads_than_cores_every_value_arrives_once_in_its_producers_order_and_none_leaks() {
+    fn contended_queue_delivers_each_value_once_in_producer_order() {
         const PRODUCERS: usize = 7;
         const EACH: usize = 20_000;
         let alive = Arc::new(());
@@ -282,6 +288,6 @@ mod tests {
             }
         });
         assert_eq!((next, drain.pop().is_none()), ([EACH; PRODUCERS], true));
-        assert_eq!(Arc::strong_count(&alive), 1, "every value was dropped");
+        assert_eq!(Arc::strong_count(&alive), 1, "every value should be dropped");
     }
 }

@@ -1,7 +1,8 @@
-//! News for whoever waits: threads and async tasks alike, and next to nothing to pay while nobody does.
+//! Wake-up notifications for both threads and async tasks. Notifying is almost free when there are no waiters.
 //!
-//! An eventcount on `std::task::Waker`. The condition is the caller's: it is changed, then [`Notify::notify_all`] is
-//! called; a waiter registers, then asks for the condition once more before it sleeps.
+//! This is an eventcount built on `std::task::Waker`. The caller owns the condition. A notifier changes the condition
+//! and then calls [`Notify::notify_all`]. A waiter registers its waker and then checks the condition once more before
+//! it sleeps.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -18,16 +19,17 @@ use crate::platform::sync::{AtomicUsize, Barrier, IS_MODEL, Mutex, Ordering, spi
 use crate::platform::time::Deadline;
 use crate::ring::seeded_bugs::{Bug, is_light_half_left_out, is_seeded};
 
-/// Wakes whoever waits for a condition to change.
+/// An eventcount that wakes all threads and tasks waiting for a condition to change.
 pub(crate) struct Notify {
-    /// How many are registered. Stored under `registered` only; read by notifiers without it.
+    /// Number of registered wakers. It is only stored while `registered` is locked, but notifiers load it without the
+    /// lock.
     waiting: CachePadded<AtomicUsize>,
     barrier: Barrier,
-    /// The wakers of those who wait. Nothing is called and no other lock is taken while it is held.
+    /// The waiters' wakers. No waker code runs and no other lock is taken while this lock is held.
     registered: Mutex<Registered>,
 }
 
-/// Wakers by place. All are taken at once, and then the places begin anew under the next epoch.
+/// A slab of registered wakers. A notification removes them all and increments the epoch, which invalidates all keys.
 #[derive(Default)]
 struct Registered {
     epoch: u64,
@@ -35,7 +37,7 @@ struct Registered {
     free: Vec<usize>,
 }
 
-/// Where a waker is registered; void once the epoch has passed.
+/// The key of a registered waker. It is valid only during the epoch in which it was issued.
 #[derive(Clone, Copy)]
 struct Place {
     epoch: u64,
@@ -43,7 +45,7 @@ struct Place {
 }
 
 impl Notify {
-    /// Nobody waits yet.
+    /// Creates a `Notify` that is optimized for the case that there are usually no waiters.
     pub(crate) fn new() -> Self {
         Self {
             waiting: CachePadded::new(AtomicUsize::new(0)),
@@ -52,23 +54,26 @@ impl Notify {
         }
     }
 
-    /// For news that somebody waits for nearly every time: both sides pay a plain fence, and no other core is interrupted.
+    /// Creates a `Notify` for events that almost always have a waiter. Both sides use an ordinary fence, so waiting
+    /// does not interrupt other cores with `membarrier`.
     pub(crate) fn awaited() -> Self {
         Self { barrier: Barrier::SYMMETRIC, ..Self::new() }
     }
 
-    /// Wakes everybody who waits. Call it after the condition was changed: half a fence and one load if nobody does.
+    /// Wakes all waiters. Call this after changing the condition. Without waiters, it costs a light barrier and one
+    /// load.
     ///
-    /// A waker that panics keeps none of the others asleep, and its panic ends here: the hook has reported it, and the
-    /// thread that brings the news has no part in it.
+    /// If a waker panics, the other waiters are still woken. The panic is not propagated, because the notifying thread
+    /// did not cause it and the panic hook has already reported it.
     #[inline]
     pub(crate) fn notify_all(&self) {
         if !is_light_half_left_out() {
-            // The changed condition comes before, the look for waiters after; a waiter's registration comes before,
-            // its last question after the heavy half in `Waiting::arm`. So one of the two sees the other.
+            // The notifier changes the condition, runs this light barrier, and checks for waiters. A waiter registers,
+            // runs the heavy barrier in `Waiting::arm`, and checks the condition. So at least one sees the other's
+            // store.
             self.barrier.light();
         }
-        // Relaxed: ordered by the fence.
+        // Relaxed: ordered by the barrier above.
         if self.waiting.load(Ordering::Relaxed) == 0 {
             return;
         }
@@ -81,36 +86,39 @@ impl Notify {
             let mut registered = self.registered.lock();
             registered.epoch += 1;
             registered.free.clear();
-            // Relaxed: written under the lock; a notifier that misses it takes the lock for nothing.
+            // Relaxed: stored under the lock. A notifier that sees the old count only takes the lock unnecessarily.
             self.waiting.store(0, Ordering::Relaxed);
             std::mem::take(&mut registered.places)
         };
         for waker in places.into_iter().flatten() {
             if let Err(panic) = catch_unwind(AssertUnwindSafe(|| waker.wake())) {
-                // Its destructor is a stranger's and might panic in turn.
+                // Leak the payload: its destructor is user code and could panic too.
                 std::mem::forget(panic);
             }
         }
     }
 
-    /// Waits until `ready` has an answer, which is asked before and after every wake-up; `None` once the deadline has
-    /// passed and it still has none. With a deadline in the past it is asked once.
+    /// Blocks until `ready` returns `Some`, and returns that value. Returns `None` if the deadline passes first.
+    ///
+    /// `ready` is called before waiting, while spinning briefly, and after every wake-up. If the deadline has already
+    /// passed, it is called exactly once.
     pub(crate) fn wait<R>(&self, deadline: Deadline, ready: impl FnMut() -> Option<R>) -> Option<R> {
         wait_any(&[self], deadline, ready)
     }
 
-    /// The same without staying awake first, for news from another host: who brings them needs the core.
+    /// Blocks like [`wait`](Self::wait), but parks without spinning first. Use this for events that arrive over the
+    /// network, because the thread that delivers them may need this core.
     pub(crate) fn wait_asleep<R>(&self, deadline: Deadline, mut ready: impl FnMut() -> Option<R>) -> Option<R> {
         ready().or_else(|| sleep(&[self], deadline, ready))
     }
 
-    /// As [`wait`](Self::wait) without an end to it, for tasks.
+    /// Waits asynchronously, with no deadline, until `ready` returns `Some`, and returns that value.
     pub(crate) async fn until<R>(&self, mut ready: impl FnMut() -> Option<R>) -> R {
         let mut waiting = Waiting::new(self);
         poll_fn(|cx| waiting.poll_ready(cx, &mut ready)).await
     }
 
-    /// As [`wait`](Self::wait), with the waiter's own patience.
+    /// Blocks like [`wait`](Self::wait), but spins as the caller's `backoff` directs, and updates its spin budget.
     pub(crate) fn wait_with<R>(
         &self,
         patience: &mut Patience,
@@ -120,14 +128,14 @@ impl Notify {
         wait_with(patience, &[self], deadline, ready)
     }
 
-    /// Registers the waker, or brings its registration up to date.
+    /// Registers `waker`, or updates an existing registration. Returns the registration's key.
     fn register(&self, place: Option<Place>, waker: &Waker) -> Place {
-        // Cloned before and dropped after the lock: a waker's code is a stranger's.
+        // Cloning and dropping a waker run user code, so both happen outside the lock.
         let mut spare = Some(waker.clone());
         let place = {
             let mut registered = self.registered.lock();
             let place = registered.enter(place, &mut spare);
-            // Relaxed: ordered by the fence in `Waiting::arm`.
+            // Relaxed: ordered by the heavy barrier in `Waiting::arm`.
             self.waiting.store(registered.count(), Ordering::Relaxed);
             place
         };
@@ -135,12 +143,12 @@ impl Notify {
         place
     }
 
-    /// Takes a registration back, if it has not been notified.
+    /// Removes a registration, unless a notification has already removed it.
     fn deregister(&self, place: Place) {
         let waker = {
             let mut registered = self.registered.lock();
             let waker = registered.leave(place);
-            // Relaxed: who still reads the old count takes the lock for nothing.
+            // Relaxed: a notifier that sees the old count only takes the lock unnecessarily.
             self.waiting.store(registered.count(), Ordering::Relaxed);
             waker
         };
@@ -150,7 +158,7 @@ impl Notify {
 
 impl fmt::Debug for Notify {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Relaxed: for people.
+        // Relaxed: only used for diagnostics.
         f.debug_struct("Notify").field("waiting", &self.waiting.load(Ordering::Relaxed)).finish_non_exhaustive()
     }
 }
@@ -160,7 +168,8 @@ impl Registered {
         self.places.len() - self.free.len()
     }
 
-    /// Puts the waker into its place, or a new one; `waker` is left with what is to be dropped.
+    /// Stores the waker under `key` if that key is still valid, or else under a new key. On return, `waker` holds the
+    /// unused or replaced waker, if any, which the caller must drop outside the lock.
     fn enter(&mut self, place: Option<Place>, waker: &mut Option<Waker>) -> Place {
         if let Some(place) = place.filter(|place| place.epoch == self.epoch) {
             let entry = &mut self.places[place.index];
@@ -194,28 +203,28 @@ impl Registered {
         }
         self.free.push(place.index);
         let waker = self.places[place.index].take();
-        debug_assert!(waker.is_some(), "place {} of epoch {} was left twice", place.index, place.epoch);
+        debug_assert!(waker.is_some(), "waker {} of epoch {} was removed twice", place.index, place.epoch);
         waker
     }
 }
 
-/// One waiter's registration, taken back when it is dropped.
+/// One waiter's registration with a [`Notify`]. Dropping it deregisters the waker.
 ///
-/// For a future: keep it beside what the condition needs, and call [`poll_ready`](Self::poll_ready). `N` is an
-/// `Arc<Notify>`, or whatever leads to the notify.
+/// A future stores this next to the state of its condition and calls [`poll_ready`](Self::poll_ready). `N` is any
+/// pointer to the `Notify`, such as `Arc<Notify>`.
 pub(crate) struct Waiting<N: Deref<Target = Notify>> {
     notify: N,
     place: Option<Place>,
 }
 
 impl<N: Deref<Target = Notify>> Waiting<N> {
-    /// Not registered yet.
+    /// Creates a waiter that is not yet registered.
     pub(crate) fn new(notify: N) -> Self {
         Self { notify, place: None }
     }
 
-    /// Ready with the answer of `ready`, or pending with the task's waker registered: then a `notify_all` that comes
-    /// after the condition changes wakes it.
+    /// Returns `Poll::Ready` if `ready` returns `Some`. Otherwise registers the task's waker and returns
+    /// `Poll::Pending`. A `notify_all` that follows a change of the condition then wakes the task.
     pub(crate) fn poll_ready<R>(&mut self, cx: &mut Context<'_>, mut ready: impl FnMut() -> Option<R>) -> Poll<R> {
         let answer = ready().or_else(|| {
             self.arm(cx.waker());
@@ -230,14 +239,14 @@ impl<N: Deref<Target = Notify>> Waiting<N> {
         }
     }
 
-    /// Registers the waker. Ask for the condition after it, and only then sleep.
+    /// Registers `waker`. The caller must check its condition again afterwards, before it sleeps.
     pub(crate) fn arm(&mut self, waker: &Waker) {
         self.place = Some(self.notify.register(self.place, waker));
-        // Pairs with the light half in `Notify::notify_all`.
+        // This pairs with the light barrier in `Notify::notify_all`.
         self.notify.barrier.heavy();
     }
 
-    /// Takes the registration back.
+    /// Deregisters the waker, if one is registered.
     pub(crate) fn disarm(&mut self) {
         if let Some(place) = self.place.take() {
             self.notify.deregister(place);
@@ -257,17 +266,17 @@ impl<N: Deref<Target = Notify>> fmt::Debug for Waiting<N> {
     }
 }
 
-/// As [`Waiting::arm`], for news of several kinds: the fence costs no more for all of them than for one.
+/// Calls the equivalent of [`Waiting::arm`] on several waiters, with a single heavy barrier for all of them.
 pub(crate) fn arm_all<N: Deref<Target = Notify>>(waiting: &mut [Waiting<N>], waker: &Waker) {
     for one in &mut *waiting {
         one.place = Some(one.notify.register(one.place, waker));
     }
-    // Pairs with the light halves in `Notify::notify_all`. Not the barrier of one of them: that may be symmetric, and no match
-    // for the lighter half of another.
+    // This pairs with the light barrier in each `Notify::notify_all`. Using the barrier of one of the waiters would be
+    // wrong: it may be symmetric, and a symmetric fence does not order another `Notify`'s compiler-only fence.
     Barrier::new().heavy();
 }
 
-/// As [`Notify::wait`], for news of several kinds.
+/// Blocks like [`Notify::wait`], but wakes up when any of `notifies` is notified.
 pub(crate) fn wait_any<R>(notifies: &[&Notify], deadline: Deadline, ready: impl FnMut() -> Option<R>) -> Option<R> {
     wait_with(&mut Patience::new(WaitStrategy::Park), notifies, deadline, ready)
 }
@@ -307,32 +316,33 @@ fn sleep<R>(notifies: &[&Notify], deadline: Deadline, mut ready: impl FnMut() ->
     }
 }
 
-/// How long a waiter stays awake before it sleeps, and what it has learnt about that.
+/// Adaptive policy for how long a waiter spins and yields before it parks.
 #[derive(Clone, Debug)]
 pub(crate) struct Patience {
     strategy: WaitStrategy,
-    /// Questions without giving the core away, next time. Halved when they were in vain: then whoever brings the news
-    /// is likely waiting for this core.
+    /// Number of spins for the next wait. It is halved when spinning fails, because the notifying thread is then
+    /// probably waiting for this core.
     spins: u32,
 }
 
 impl Patience {
-    /// Questions without giving the core away, at most; about 4 µs.
+    /// Maximum number of spins before yielding, which takes about 4 µs.
     const SPINS_MAX: u32 = 100;
     const SPINS_MIN: u32 = 4;
-    /// Questions with giving it away in between, unless the time is up before.
+    /// Maximum number of yields before parking. A timeout can end them earlier.
     const YIELDS: u32 = 100;
-    /// A sleeping thread takes 33 to 40 µs to come back.
+    /// Maximum time spent yielding. For comparison, a parked thread takes 33 to 40 µs to wake up.
     const AWAKE_MAX: Duration = Duration::from_micros(50);
 
     pub(crate) fn new(strategy: WaitStrategy) -> Self {
         Self { strategy, spins: Self::SPINS_MAX }
     }
 
-    /// Asks on while staying awake: as long as it takes, or for about as long as waking an idle core would take.
+    /// Polls `ready` without parking. `BusySpin` and `Yield` poll until the deadline. `Park` polls for about as long as
+    /// it would take to wake an idle core.
     fn ask_awake<R>(&mut self, deadline: Deadline, ready: &mut impl FnMut() -> Option<R>) -> Option<R> {
         if IS_MODEL {
-            // The models are about what comes after; asking in turns only makes them larger.
+            // The models test parking and waking. Spinning would only enlarge their state space.
             return None;
         }
         match self.strategy {
@@ -342,7 +352,7 @@ impl Patience {
         }
     }
 
-    /// Asks without giving the core away.
+    /// Polls `ready` in a spin loop without yielding, and adapts the spin budget to the outcome.
     fn ask_spinning<R>(&mut self, ready: &mut impl FnMut() -> Option<R>) -> Option<R> {
         for _ in 0..self.spins {
             spin_loop();
@@ -373,7 +383,7 @@ impl Patience {
     }
 }
 
-/// Asks until there is an answer or the time is up.
+/// Alternates between `pass_time` and `ready` until `ready` returns `Some` or the deadline passes.
 fn ask_on<R>(deadline: Deadline, ready: &mut impl FnMut() -> Option<R>, mut pass_time: impl FnMut()) -> Option<R> {
     loop {
         pass_time();
@@ -384,7 +394,7 @@ fn ask_on<R>(deadline: Deadline, ready: &mut impl FnMut() -> Option<R>, mut pass
     }
 }
 
-/// The waker of a sleeping thread.
+/// A waker that unparks a thread.
 struct Unpark(thread::Thread);
 
 impl Wake for Unpark {
@@ -404,7 +414,7 @@ mod tests {
     use super::*;
     use crate::platform::sync::AtomicBool;
 
-    /// A waker that counts, and one that panics.
+    /// A waker that counts its wake-ups and can be configured to panic.
     #[derive(Default)]
     struct Woken {
         times: AtomicUsize,
@@ -414,7 +424,7 @@ mod tests {
     impl Wake for Woken {
         fn wake(self: Arc<Self>) {
             self.times.fetch_add(1, Ordering::Relaxed);
-            assert!(!self.is_fragile, "a waker that panics");
+            assert!(!self.is_fragile, "deliberate panic in a waker");
         }
     }
 
@@ -429,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pending_future_is_woken_once_and_registers_anew() {
+    fn pending_future_is_woken_once_per_registration() {
         let notify = Arc::new(Notify::new());
         let woken = Arc::new(Woken::default());
         let waker = Waker::from(Arc::clone(&woken));
@@ -437,7 +447,7 @@ mod tests {
         let mut waiting = Waiting::new(Arc::clone(&notify));
         for round in 1..=3 {
             assert!(waiting.poll_ready(&mut cx, || None::<()>).is_pending());
-            assert!(waiting.poll_ready(&mut cx, || None::<()>).is_pending(), "a second poll is the same registration");
+            assert!(waiting.poll_ready(&mut cx, || None::<()>).is_pending(), "the second poll should be pending too");
             assert_eq!(waiting_count(&notify), 1);
             notify.notify_all();
             notify.notify_all();
@@ -447,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn a_future_polled_by_another_task_wakes_that_one() {
+    fn future_wakes_the_task_that_polled_last() {
         let notify = Notify::new();
         let tasks = [Arc::new(Woken::default()), Arc::new(Woken::default())];
         let mut waiting = Waiting::new(&notify);
@@ -460,25 +470,25 @@ mod tests {
     }
 
     #[test]
-    fn a_future_that_is_dropped_or_done_leaves_nothing_behind_and_its_place_to_others() {
+    fn dropped_or_finished_future_frees_its_registration() {
         let notify = Notify::new();
         let woken = Arc::new(Woken::default());
         let waker = Waker::from(Arc::clone(&woken));
         let mut many: Vec<_> = (0..5).map(|_| Waiting::new(&notify)).collect();
         many.iter_mut().for_each(|waiting| waiting.arm(&waker));
         drop(many.drain(1..4));
-        assert_eq!((waiting_count(&notify), Arc::strong_count(&woken)), (2, 4), "two, the waker and ours");
+        assert_eq!((waiting_count(&notify), Arc::strong_count(&woken)), (2, 4), "two registrations, `waker` and `woken` should remain");
         let mut answers = [None, Some(1)].into_iter();
         let mut done = Waiting::new(&notify);
         let polled = done.poll_ready(&mut Context::from_waker(&waker), || answers.next().flatten());
-        assert_eq!((polled, waiting_count(&notify)), (Poll::Ready(1), 2), "ready at the last question");
-        assert_eq!(notify.registered.lock().places.len(), 5, "places are used again");
+        assert_eq!((polled, waiting_count(&notify)), (Poll::Ready(1), 2), "the recheck should succeed and deregister");
+        assert_eq!(notify.registered.lock().places.len(), 5, "freed slots should be reused");
         notify.notify_all();
         assert_eq!((woken.times(), Arc::strong_count(&woken)), (2, 2));
     }
 
     #[test]
-    fn a_registration_that_was_notified_leaves_its_successors_place_alone() {
+    fn stale_registration_does_not_remove_newer_waker() {
         let notify = Notify::new();
         let woken = Arc::new(Woken::default());
         let waker = Waker::from(Arc::clone(&woken));
@@ -493,24 +503,24 @@ mod tests {
     }
 
     #[test]
-    fn a_waker_that_panics_keeps_nobody_asleep() {
+    fn panicking_waker_does_not_prevent_other_wakeups() {
         let notify = Notify::new();
         let tasks = [true, false].map(|is_fragile| Arc::new(Woken { is_fragile, ..Woken::default() }));
         let mut many: Vec<_> = tasks.iter().map(|_| Waiting::new(&notify)).collect();
         for (waiting, task) in many.iter_mut().zip(&tasks) {
             waiting.arm(&Waker::from(Arc::clone(task)));
         }
-        notify.notify_all(); // and the panic does not come out here
+        notify.notify_all(); // The panic must not propagate.
         assert_eq!(tasks.map(|task| task.times()), [1, 1]);
     }
 
     #[test]
-    fn a_wait_ends_at_its_deadline_and_asks_once_where_that_has_passed() {
+    fn wait_times_out_and_checks_once_if_already_expired() {
         let notify = Notify::new();
         let start = Instant::now();
         assert_eq!(notify.wait(Deadline::after(Duration::from_millis(20)), || None::<()>), None);
         assert!(start.elapsed() >= Duration::from_millis(20));
-        assert_eq!(waiting_count(&notify), 0, "it took its registration back");
+        assert_eq!(waiting_count(&notify), 0, "the waiter should deregister");
         let mut asked = 0;
         let never = || {
             asked += 1;
@@ -521,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sleeping_thread_hears_any_of_the_notifies_it_waits_for() {
+    fn wait_any_is_woken_by_each_notify() {
         for spoken in 0..2 {
             let notifies = [Notify::new(), Notify::new()];
             let is_said = AtomicBool::new(false);
@@ -530,20 +540,20 @@ mod tests {
                     let both = [&notifies[0], &notifies[1]];
                     wait_any(&both, Deadline::never(), || is_said.load(Ordering::Relaxed).then_some(()))
                 });
-                // It is registered, so past its awake phase: asleep, or about to be.
+                // Once registered, the waiter has stopped spinning and is parked or about to park.
                 while notifies.iter().any(|notify| waiting_count(notify) == 0) {
                     yield_now();
                 }
                 is_said.store(true, Ordering::Relaxed);
                 notifies[spoken].notify_all();
-                assert_eq!(waiter.join().expect("the waiter does not panic"), Some(()));
+                assert_eq!(waiter.join().expect("the waiter should not panic"), Some(()));
             });
             assert!(notifies.iter().all(|notify| waiting_count(notify) == 0));
         }
     }
 
     #[test]
-    fn with_more_threads_than_cores_a_turn_that_goes_round_is_never_lost() {
+    fn contended_round_robin_loses_no_wakeup() {
         const THREADS: usize = 6;
         const TURNS: usize = 3_000;
         let notify = Notify::new();
@@ -554,7 +564,7 @@ mod tests {
                 scope.spawn(move || {
                     for mine in (thread..TURNS).step_by(THREADS) {
                         let come = || (turn.load(Ordering::Relaxed) == mine).then_some(());
-                        notify.wait(Deadline::never(), come).expect("there is no deadline");
+                        notify.wait(Deadline::never(), come).expect("a wait without a deadline cannot time out");
                         turn.store(mine + 1, Ordering::Relaxed);
                         notify.notify_all();
                     }

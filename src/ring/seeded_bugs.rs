@@ -1,69 +1,69 @@
-//! Bugs that the models plant, to see that they would have found them.
+//! Deliberate bugs for mutation testing. The loom and shuttle tests enable one at a time and check that a model fails.
 
-/// A line of a mechanism that can be left out.
+/// A deliberate bug that omits or weakens one step of a concurrent algorithm.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Bug {
-    /// A producer takes the slot at the tail without looking whether the consumer has left it.
+    /// A producer claims the slot at the tail without checking that the consumer has emptied it.
     QueueClaimsWithoutRoom,
-    /// The stamp that hands a value over is stored without Release.
+    /// The stamp that publishes a value is stored without Release.
     QueuePublishesRelaxed,
-    /// The holder of the pen does not look again after letting go.
+    /// The holder of the combiner lock does not recheck the queue after unlocking.
     CombinerLeavesUnseen,
-    /// A submitter does not try the pen after it has pushed.
+    /// A submitter does not try to take the combiner lock after pushing its item.
     CombinerNeverOffers,
-    /// A submitter whose try fails relies on the holder without a fence between.
+    /// A submitter that fails to take the combiner lock relies on the holder without fencing and retrying.
     CombinerOffersUnfenced,
-    /// The holder looks again without a fence after letting go.
+    /// The holder of the combiner lock does not fence between unlocking and rechecking the queue.
     CombinerLooksUnfenced,
-    /// The holder overtakes what was claimed before and is not yet published.
+    /// The holder of the combiner lock writes ahead of earlier items that are claimed but not yet published.
     CombinerOvertakes,
-    /// A thread that has had the pen is still counted on to take it.
+    /// A thread stays counted as waiting for the combiner lock after it has acquired the lock.
     CombinerStaysAnnounced,
-    /// A waiter sleeps without asking again after it registered.
+    /// A waiter sleeps without rechecking its condition after registering.
     NotifySleepsUnasked,
-    /// The notifier looks for waiters before its news can be seen.
+    /// The notifier does not fence between changing the condition and checking for waiters.
     NotifyWithoutFence,
-    /// A late deregistration takes whatever now lies in its place.
+    /// A stale deregistration ignores the epoch and removes another waiter's waker.
     NotifyForgetsEpoch,
-    /// A value of a multicast ring is made visible without Release.
+    /// A value in a multicast ring is published without Release.
     RingPublishesRelaxed,
-    /// Writers get credit for places that readers still hold.
+    /// Writers are granted credit for slots that readers still hold.
     RingGrantsWithoutRoom,
-    /// A reader moves on without Release.
+    /// A reader stores its progress without Release.
     RingReadsOn,
-    /// A member claims without marking what it will read.
+    /// A group member claims values without first storing the mark that protects them from being overwritten.
     RingClaimsUnmarked,
-    /// The gate is found by looking at members' marks before their group's head.
+    /// The gate computation loads the members' marks before their group's head.
     RingReadsMarksFirst,
-    /// A group begins at the tail, beyond writers at work.
+    /// A new group starts at the tail, past positions that writers have claimed but not yet published.
     RingJoinsAtTail,
-    /// A ring is closed without waiting for what is under way.
+    /// Closing a ring omits the barrier that orders it against concurrent writers and readers.
     RingClosesUnfenced,
-    /// A writer does not look whether the ring was closed before its value was in.
+    /// A writer does not check whether the ring was closed before its value was published.
     RingKeepsLateValues,
-    /// A member's new mark hides that it is done with what it held before.
+    /// A member stores a new mark without Release, so its earlier reads are not ordered before later overwrites.
     RingMarksRelaxed,
-    /// A member that lost a claim tells no writer that its mark is gone.
+    /// A member that loses the race for a claim does not notify the writers that it has cleared its mark.
     RingLosesClaimsSilently,
-    /// A writer publishes without telling those who wait to drop what it publishes.
+    /// A writer publishes a value without notifying other writers that are waiting to drop it to free a slot.
     RingPublishesSilently,
-    /// A reader moves on without telling the writers.
+    /// A reader advances without notifying the writers.
     RingReadsSilently,
-    /// A member that leaves takes along what it has claimed.
+    /// A member that leaves its group does not return the values that it claimed but did not read.
     RingLeavesWithRun,
-    /// A member that is done with its last run tells nobody who waits for that at the end.
+    /// A member that finishes its last run does not notify members that are waiting at the end of a closed ring.
     RingEndsSilently,
-    /// A member that finds a gap ahead of it does not look again.
+    /// A member that finds a gap of dropped values further ahead does not check for that gap again.
     RingForgetsGaps,
-    /// A member reads on without looking whether what it rested on was recalled.
+    /// A paused member resumes reading without checking whether its prefetched values were recalled.
     RingResumesUnasked,
-    /// A member rests without looking whether it was asked not to.
+    /// A member pauses with prefetched values without checking for a pending recall.
     RingRestsUnasked,
-    /// What members rest on is recalled without a fence between asking and looking.
+    /// A recall does not fence between incrementing the recall counter and loading the members' marks.
     RingRecallsUnfenced,
 }
 
-/// Whether the running model planted this bug. Never, outside of the models.
+/// Returns whether the running model has enabled the given bug. Always `false` outside the loom and shuttle tests.
 #[cfg(not(all(test, any(loom, shuttle))))]
 pub(crate) const fn is_seeded(_: Bug) -> bool {
     false
@@ -72,8 +72,11 @@ pub(crate) const fn is_seeded(_: Bug) -> bool {
 #[cfg(all(test, any(loom, shuttle)))]
 pub(crate) use planting::{is_seeded, plant};
 
-/// Whether a barrier's light half is left out: for its own bug, and for bugs that it would hide. In the models it is
-/// a fence, which also hands over what came before; where it is an order to the compiler alone, it does not.
+/// Returns whether a seeded bug requires the light half of a `Barrier` to be skipped.
+///
+/// That is the case for the missing-fence bug itself, and for the missing-Release bugs that the fence would mask. In
+/// the models the light half is a full fence, which also releases earlier writes. In production it can be just a
+/// compiler fence, which does not.
 pub(crate) fn is_light_half_left_out() -> bool {
     [Bug::NotifyWithoutFence, Bug::RingPublishesRelaxed, Bug::RingMarksRelaxed].into_iter().any(is_seeded)
 }
@@ -84,14 +87,14 @@ mod planting {
 
     use super::Bug;
 
-    // Both checkers run all threads of a model on the thread that runs the model.
+    // Loom and shuttle both run all threads of a model on the OS thread that starts it.
     thread_local!(static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) });
 
     pub(crate) fn is_seeded(bug: Bug) -> bool {
         PLANTED.get() == Some(bug)
     }
 
-    /// Plants the bug for what this thread runs from now on.
+    /// Enables `bug` for all code that the current OS thread runs from now on.
     pub(crate) fn plant(bug: Bug) {
         PLANTED.set(Some(bug));
     }

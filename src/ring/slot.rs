@@ -1,66 +1,69 @@
-//! One place of a ring: room for a value, and a stamp that says whose turn it is.
+//! One slot of the MPSC queue: storage for a value, and a stamp that identifies the slot's current owner.
 
 use std::mem::MaybeUninit;
 
 use crate::platform::sync::{AtomicU64, Ordering, UnsafeCell};
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 
-/// A place that serves the positions `p`, `p + capacity`, `p + 2 * capacity`, … in turn.
+/// A queue slot that is reused for the positions `p`, `p + capacity`, `p + 2 * capacity` and so on.
 ///
-/// | stamp | state | whose it is |
+/// | Stamp | State | Owner |
 /// |---|---|---|
-/// | `p` | free | the producer that claims position `p` |
+/// | `p` | empty | the producer that claims position `p` |
 /// | `p + 1` | holds the value of `p` | the consumer |
-/// | `p + capacity` | free again, a lap later | the producer that claims `p + capacity` |
+/// | `p + capacity` | empty again, one lap later | the producer that claims `p + capacity` |
 pub(crate) struct Slot<T> {
     stamp: AtomicU64,
     value: UnsafeCell<MaybeUninit<T>>,
 }
 
 impl<T> Slot<T> {
-    /// A free place, first in turn for `position`.
+    /// Creates an empty slot that will first be used for `position`.
     pub(crate) fn new(position: u64) -> Self {
         Self { stamp: AtomicU64::new(position), value: UnsafeCell::new(MaybeUninit::uninit()) }
     }
 
-    /// The stamp, seen with everything that was done before it was stored.
+    /// Loads the stamp. The caller also observes every access to the slot that preceded the stamp's store.
     pub(crate) fn stamp(&self) -> u64 {
-        // Acquire: pairs with the Release in `fill` (the value is there) and in `take` (the value is gone).
+        // Acquire: pairs with the Release in `fill` (the value was written) and in `take` (the value was moved out).
         self.stamp.load(Ordering::Acquire)
     }
 
-    /// The stamp alone, for who only wants to know whether to come and look.
+    /// Loads the stamp without synchronizing. The result is only a hint and does not permit access to the value.
     pub(crate) fn peek_stamp(&self) -> u64 {
-        // Relaxed: nothing behind the stamp is touched; who must not miss it fences before (`Combiner::look_again`).
+        // Relaxed: the value is not accessed. A caller that must not miss a stamp fences first, as
+        // `Combiner::recheck_queue` does.
         self.stamp.load(Ordering::Relaxed)
     }
 
-    /// Puts the value of `position` in and hands it to the consumer.
+    /// Writes the value of `position` and publishes it to the consumer.
     ///
     /// # Safety
-    /// The caller has claimed `position`, has seen this slot's stamp equal to it, and calls once.
+    /// The caller must have claimed `position`, must have seen this slot's stamp equal to `position`, and must call
+    /// this only once for that position.
     pub(crate) unsafe fn fill(&self, position: u64, value: T) {
         self.value.with_mut(|place| {
-            // SAFETY: the claim makes this slot ours alone until the stamp below, and it is empty, so nothing
-            // is overwritten that should have been dropped.
+            // SAFETY: the claim gives this thread exclusive access until the stamp is stored below (MPSC-2). The slot
+            // is empty, so no value is overwritten without being dropped.
             unsafe { place.cast::<T>().write(value) };
         });
-        // Release: pairs with the Acquire in `stamp`, by which the consumer sees the value. Relaxed: a seeded bug.
+        // Release: pairs with the Acquire in `stamp`, so the consumer sees the value. Relaxed is a seeded bug.
         let hand_over = if is_seeded(Bug::QueuePublishesRelaxed) { Ordering::Relaxed } else { Ordering::Release };
         self.stamp.store(position + 1, hand_over);
     }
 
-    /// Takes the value of `position` out and hands the place to the producer of `free_for`.
+    /// Moves the value out and passes the slot to the producer that will claim position `free_for`.
     ///
     /// # Safety
-    /// The caller is the one consumer, has seen this slot's stamp equal to `position + 1`, and calls once.
+    /// The caller must be the only consumer, must have seen this slot's stamp equal to the value's position plus one,
+    /// and must call this only once for that position.
     pub(crate) unsafe fn take(&self, free_for: u64) -> T {
         let value = self.value.with(|place| {
-            // SAFETY: the stamp says that the value is there and the slot is the one consumer's until the stamp
-            // below; the value is read once, since the consumer moves on.
+            // SAFETY: the stamp shows that the value is initialized, and the consumer has exclusive access until the
+            // stamp is stored below (MPSC-3). The value is read only once, because the consumer then advances.
             unsafe { place.cast::<T>().read() }
         });
-        // Release: pairs with the Acquire in `stamp`, by which the next producer sees the place empty.
+        // Release: pairs with the Acquire in `stamp`, so the read above happens before the next producer's write.
         self.stamp.store(free_for, Ordering::Release);
         value
     }

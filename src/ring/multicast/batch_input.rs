@@ -1,32 +1,34 @@
-//! Values that go in together: the front of a caller's `Vec`, from which they are moved, or of a slice, copied.
+//! Input of a batch send: a `Vec` whose values are moved out from the front, or a slice whose values are copied.
 
 use std::ops::Range;
 use std::ptr;
 
 use crate::ring::multicast::ring::Ring;
 
-/// Values on their way into a ring, from the first to the last.
+/// A sequence of values that a writer puts into a ring, in order.
 pub(crate) trait Source<T> {
-    /// Values that are left.
+    /// Returns the number of remaining values.
     fn len(&self) -> usize;
 
-    /// Puts as many into the places of `positions`; what they overwrite goes to `old`, where there is room for it.
+    /// Writes the next values into the slots of `positions`. Overwritten values that need dropping are pushed to `old`,
+    /// which must have enough spare capacity.
     ///
     /// # Safety
-    /// The caller has claimed `positions`, or is the one writer and comes to them, and has not published them. So many
-    /// are left.
+    /// The caller must have claimed `positions`, or be the single writer with `positions` as its next positions, and
+    /// must not have published them. At least that many values must remain.
     unsafe fn fill(&mut self, ring: &Ring<T>, positions: Range<u64>, old: &mut Vec<T>);
 
-    /// Takes those of `positions`, the last that were put in, back.
+    /// Takes back the values at `positions`, which must be the most recently written ones.
     ///
     /// # Safety
-    /// No reader has seen or will see them, and no writer has claimed their places.
+    /// No reader may have seen these positions or see them later, and no other writer may have claimed their slots.
     unsafe fn take_back(&mut self, ring: &Ring<T>, positions: Range<u64>);
 }
 
-/// Takes from the front; what is left moves up once, when it is dropped.
+/// Batch input that moves values out of the front of a `Vec`. Dropping it shifts the remaining values to the front,
+/// once.
 ///
-/// While it lives the `Vec` is empty for everybody else, and the values from `taken` to `len` of its memory are ours.
+/// While it exists, the `Vec` has length 0, and this struct owns the initialized elements `taken..len` of its buffer.
 pub(crate) struct Front<'a, T> {
     values: &'a mut Vec<T>,
     taken: usize,
@@ -36,28 +38,28 @@ pub(crate) struct Front<'a, T> {
 impl<'a, T> Front<'a, T> {
     pub(crate) fn new(values: &'a mut Vec<T>) -> Self {
         let len = values.len();
-        // SAFETY: zero values are initialised, whatever the memory holds.
+        // SAFETY: a length of 0 is always valid, because it requires no initialized elements.
         unsafe { values.set_len(0) };
         Self { values, taken: 0, len }
     }
 
     #[inline]
     pub(super) fn take(&mut self) -> T {
-        assert!(self.taken < self.len, "nothing is left at {} of {}", self.taken, self.len);
-        // SAFETY: `taken` is less than the number of values in the memory.
+        assert!(self.taken < self.len, "batch input is exhausted: took {} of {} values", self.taken, self.len);
+        // SAFETY: `taken < len`, so the pointer stays within the buffer.
         let first = unsafe { self.values.as_mut_ptr().add(self.taken) };
         self.taken += 1;
-        // SAFETY: the value is there and ours (see above), and is passed over from now on.
+        // SAFETY: the element is initialized and owned by this struct. `taken` is now past it, so it is not read again.
         unsafe { first.read() }
     }
 
-    /// Puts the value back that was taken last.
+    /// Puts back the value that was taken last.
     pub(super) fn put_back(&mut self, value: T) {
-        assert!(self.taken > 0, "nothing was taken");
+        assert!(self.taken > 0, "cannot put a value back: none was taken");
         self.taken -= 1;
-        // SAFETY: `taken` is less than the number of values in the memory.
+        // SAFETY: `taken < len`, so the pointer stays within the buffer.
         let last = unsafe { self.values.as_mut_ptr().add(self.taken) };
-        // SAFETY: the place was left empty by `take`.
+        // SAFETY: `take` moved this element out, so the write overwrites no live value.
         unsafe { last.write(value) };
     }
 }
@@ -72,20 +74,20 @@ impl<T> Source<T> for Front<'_, T> {
     unsafe fn fill(&mut self, ring: &Ring<T>, positions: Range<u64>, old: &mut Vec<T>) {
         for position in positions {
             let value = self.take();
-            // SAFETY: the caller's, as it says.
+            // SAFETY: the caller guarantees that it owns `position` and has not published it.
             old.extend(unsafe { ring.replace(position, value) });
         }
     }
 
     unsafe fn take_back(&mut self, ring: &Ring<T>, positions: Range<u64>) {
         for position in positions.rev() {
-            // SAFETY: put in by `fill`, and nobody else's, as the caller says.
+            // SAFETY: `fill` wrote this value, and the caller guarantees that no other thread accesses the slot.
             self.put_back(unsafe { ring.slots.take(position) });
         }
     }
 }
 
-/// A slice whose values are copied; `rest` is what is left of it.
+/// Batch input that copies values from a slice. It advances the caller's `rest` past the values that were written.
 pub(crate) struct Copies<'a, 's, T> {
     all: &'s [T],
     rest: &'a mut &'s [T],
@@ -105,15 +107,15 @@ impl<T: Copy> Source<T> for Copies<'_, '_, T> {
 
     #[inline]
     unsafe fn fill(&mut self, ring: &Ring<T>, positions: Range<u64>, _: &mut Vec<T>) {
-        // Cannot lose: at most the length of a slice.
+        // The cast cannot truncate: the count is at most the slice's length.
         let (now, rest) = self.rest.split_at((positions.end - positions.start) as usize);
-        // SAFETY: the caller's, as it says; what lies there is `Copy`, and needs no drop.
+        // SAFETY: the caller guarantees that it owns `positions`. The old values are `Copy`, so they need no drop.
         unsafe { ring.slots.write_copies(positions.start, now) };
         *self.rest = rest;
     }
 
     unsafe fn take_back(&mut self, _: &Ring<T>, positions: Range<u64>) {
-        // Cannot lose: as above.
+        // The cast cannot truncate: the count is at most the slice's length.
         let first = self.all.len() - self.rest.len() - (positions.end - positions.start) as usize;
         *self.rest = &self.all[first..];
     }
@@ -122,11 +124,12 @@ impl<T: Copy> Source<T> for Copies<'_, '_, T> {
 impl<T> Drop for Front<'_, T> {
     fn drop(&mut self) {
         let start = self.values.as_mut_ptr();
-        // SAFETY: at most the number of values in the memory.
+        // SAFETY: `taken <= len`, so the pointer is within the buffer or one past its end.
         let left = unsafe { start.add(self.taken) };
-        // SAFETY: so many values lie there, and there is memory for them at the start, which is empty up to there.
+        // SAFETY: the `len - taken` elements at `left` are initialized and fit at the start of the buffer. The elements
+        // before `left` were moved out, so no live value is lost. `ptr::copy` allows the ranges to overlap.
         unsafe { ptr::copy(left, start, self.len - self.taken) };
-        // SAFETY: they lie at the start now.
+        // SAFETY: the first `len - taken` elements are now initialized.
         unsafe { self.values.set_len(self.len - self.taken) };
     }
 }

@@ -1,28 +1,28 @@
-//! What a ring is made with.
+//! Configuration of a multicast ring.
 
 use crate::common::config::OnFull;
 use crate::ring::multicast::slots::Layout;
 
-/// What a ring is made with.
+/// The settings of a ring, which are fixed when it is created.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Policy {
-    /// Places: a power of two, at least 2.
+    /// Number of slots: a power of two, at least 2.
     pub(crate) capacity: usize,
     pub(crate) layout: Layout,
     pub(crate) on_full: OnFull,
     pub(crate) keeping: Keeping,
-    /// Whether the ring is closed when its last writer leaves.
+    /// Whether the ring closes when its last writer is dropped.
     pub(crate) closes_after_writers: bool,
 }
 
-/// Who takes a value out of its place.
+/// The point at which a value is removed from its slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[allow(clippy::enum_variant_names, reason = "each is the end of a sentence that begins with `keep`")]
+#[allow(clippy::enum_variant_names, reason = "each variant says how long a value is kept")]
 pub(crate) enum Keeping {
-    /// The writer that overwrites it.
+    /// The writer that overwrites the value drops it.
     UntilOverwritten,
-    /// Whoever moves the gate past it.
+    /// The thread that moves the gate past the value drops it, once every group has read it.
     UntilConsumed,
-    /// Its reader: there is one group, for as long as the ring lives.
+    /// The reader moves the value out. The ring is a queue with one permanent group.
     UntilTaken,
 }

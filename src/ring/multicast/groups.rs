@@ -1,4 +1,4 @@
-//! The groups that read a ring: where each stands, what its members hold, what it missed.
+//! The reader groups of a ring: each group's position, its members' claims, and the values that it missed.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,79 +10,81 @@ use crate::ring::multicast::config::Keeping;
 use crate::ring::multicast::prefetch::{Hold, IDLE};
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 
-/// Where a new group begins.
+/// The position at which a new group starts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Start {
-    /// With what is sent from now on.
+    /// The next value to be published.
     Latest,
-    /// With the oldest value that is still there.
+    /// The oldest value that the ring still retains.
     Oldest,
 }
 
-/// How a reader joins.
+/// Options for adding a reader to a ring.
 #[derive(Clone, Debug)]
 pub(crate) struct Joining {
-    /// The group to share values with; `None` to be alone and see them all.
+    /// The name of the group to join. With `None`, the reader forms its own group and sees every value.
     pub(crate) group: Option<Arc<str>>,
     pub(crate) start: Start,
-    /// Whether a new group may be made to miss values rather than hold a full ring back.
+    /// Whether a new group is lossy: it skips its oldest values instead of blocking writers when the ring is full.
     pub(crate) is_lossy: bool,
 }
 
-/// What a group's members share without a lock.
+/// The state that a group's members share without a lock.
 #[derive(Debug)]
 pub(super) struct Group {
     /// The next position that no member has claimed.
     pub(super) head: CachePadded<AtomicU64>,
-    /// Whether members claim before they read. A group of one that misses nothing moves its head after reading.
+    /// Whether members claim values before reading them. If not, the group is a single lossless reader, which advances
+    /// the head after reading.
     pub(super) is_claimed: bool,
-    /// Whether it is made to miss values rather than hold a full ring back.
+    /// Whether the group skips its oldest values instead of blocking writers when the ring is full.
     pub(super) is_lossy: bool,
     pub(super) members: AtomicUsize,
-    /// Whether a member left something behind that it had claimed.
+    /// Whether the group has unread values that a member claimed and then returned.
     pub(super) has_returned: AtomicBool,
-    /// How often members were asked to give back what they rest on. Stored under the lock, before a heavy half.
+    /// Number of times that members were asked to return their prefetched values. Stored under the groups lock, before
+    /// a heavy barrier.
     pub(super) recalls: AtomicU64,
-    /// Stored before the head passes values that nobody has read.
+    /// A change counter for the group's gaps. It is incremented before the head skips unread values.
     pub(super) drops: AtomicU64,
-    /// Values that were dropped unread, all together.
+    /// Total number of values that were dropped before the group read them.
     dropped: AtomicU64,
 }
 
-/// All groups; guarded by the ring's lock.
+/// All groups of a ring and its writer count, guarded by the groups lock.
 #[derive(Debug)]
 pub(super) struct Groups {
     entries: Vec<Entry>,
     pub(super) writers: usize,
 }
 
-/// A group, and what of it needs the lock.
+/// A group, together with the part of its state that the groups lock guards.
 #[derive(Debug)]
 struct Entry {
     group: Arc<Group>,
     name: Option<Arc<str>>,
-    /// Whether it stays without members.
+    /// Whether the group continues to exist without members, as a queue's group does.
     is_permanent: bool,
     holds: Vec<Arc<CachePadded<Hold>>>,
-    /// Claimed by members that left or were asked for it, and not read.
+    /// Unread runs that members returned because they left or because of a recall.
     returned: Vec<Range<u64>>,
-    /// Dropped unread, and not yet told to a member.
+    /// Ranges that were dropped unread and have not yet been reported to a member.
     gaps: Vec<Range<u64>>,
 }
 
-/// What a group missed somewhere.
+/// The result of collecting a group's unreported gaps below some position.
 pub(super) struct Gaps {
     pub(super) missed: u64,
-    /// Whether it missed more, further on.
+    /// Whether more unreported gaps remain at higher positions.
     pub(super) has_more: bool,
 }
 
-/// How a group stands.
+/// A snapshot of one group's metrics.
 #[derive(Clone, Debug)]
 pub(crate) struct GroupState {
     pub(crate) name: Option<Arc<str>>,
     pub(crate) members: usize,
-    /// Values that no member has read.
+    /// Number of values that no member has read.
     pub(crate) lag: u64,
     pub(crate) dropped: u64,
     pub(crate) is_lossy: bool,
@@ -103,13 +105,14 @@ impl Group {
     }
 
     pub(super) fn position(&self) -> u64 {
-        // Acquire: pairs with the Release of who moved it: what was read below is read, what is marked is marked.
+        // Acquire: pairs with the Release that moved the head. Every position below the head has either been read, or
+        // is protected by a mark that the caller now sees.
         self.head.load(Ordering::Acquire)
     }
 
-    /// Values that were dropped unread, all together.
+    /// Returns the total number of values that were dropped before the group read them.
     pub(super) fn dropped(&self) -> u64 {
-        self.dropped.load(Ordering::Relaxed) // Relaxed: for people.
+        self.dropped.load(Ordering::Relaxed) // Relaxed: only used for metrics.
     }
 }
 
@@ -122,23 +125,25 @@ impl Groups {
         groups
     }
 
-    /// The lowest position that anybody may still read; `None` if there is no group.
+    /// Returns the lowest position that any reader may still read, or `None` if there is no group.
     pub(super) fn lowest(&self) -> Option<u64> {
         self.entries.iter().map(Entry::lowest).min()
     }
 
-    /// As [`lowest`](Self::lowest), as far as dropping cannot move it: groups that miss nothing, and what members hold.
+    /// Returns the lowest position that dropping values cannot free, because a lossless group needs it or a member
+    /// holds it. Returns `IDLE` if there is none.
     pub(super) fn lowest_held(&self) -> u64 {
         let held = |entry: &Entry| if entry.group.is_lossy { entry.marked() } else { entry.lowest() };
         self.entries.iter().map(held).min().unwrap_or(IDLE)
     }
 
-    /// The highest head: all below is visible.
+    /// Returns the highest head of any group. All positions below it are published.
     pub(super) fn highest(&self) -> Option<u64> {
         self.entries.iter().map(|entry| entry.group.position()).max()
     }
 
-    /// Moves groups that may miss values to `want` or beyond, as far as `visible_end` of where they are.
+    /// Advances each lossy group whose head is below `want` to `visible_end(head)`, and records the skipped values as a
+    /// gap. Also drops the group's returned values below `want`. Calls `on_drop` for each skipped position.
     pub(super) fn drop_oldest(&mut self, want: u64, visible_end: impl Fn(u64) -> u64, mut on_drop: impl FnMut(u64)) {
         for entry in self.entries.iter_mut().filter(|entry| entry.group.is_lossy) {
             entry.drop_returned(want, &mut on_drop);
@@ -149,13 +154,14 @@ impl Groups {
                 if end == head {
                     break;
                 }
-                // Relaxed: a reader sees it by the head's Release below; it then takes the lock and finds the gap.
+                // Relaxed: the Release on the head below publishes this. A reader then takes the lock and finds the
+                // gap.
                 group.drops.store(group.drops.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
-                // AcqRel: pairs with the Acquire in `position`. Relaxed: it is loaded again.
+                // AcqRel: pairs with the Acquire in `position`. Relaxed on failure: the head is loaded again.
                 if group.head.compare_exchange(head, end, Ordering::AcqRel, Ordering::Relaxed).is_ok() {
                     entry.add_gap(head..end);
                     (head..end).for_each(&mut on_drop);
-                    // Relaxed: for people.
+                    // Relaxed: only used for metrics.
                     group.dropped.fetch_add(end - head, Ordering::Relaxed);
                     break;
                 }
@@ -163,7 +169,7 @@ impl Groups {
         }
     }
 
-    /// Enters a member; `begin` says where a new group starts.
+    /// Adds a member to a group. If the group does not exist, it is created at the position that `begin` returns.
     pub(super) fn join(
         &mut self,
         joining: &Joining,
@@ -187,7 +193,8 @@ impl Groups {
         (Arc::clone(&entry.group), hold)
     }
 
-    /// Takes a member out, with what it has claimed and not read. The last one takes its group along.
+    /// Removes a member and returns its unread `run` to the group. Removing the last member also removes the group,
+    /// unless the group is permanent.
     pub(super) fn leave(&mut self, group: &Arc<Group>, hold: &Arc<CachePadded<Hold>>, run: Range<u64>) {
         let index = self.index_of(group);
         let entry = &mut self.entries[index];
@@ -196,17 +203,17 @@ impl Groups {
         if entry.holds.is_empty() && !entry.is_permanent {
             self.entries.swap_remove(index);
         } else if group.is_claimed && !is_seeded(Bug::RingLeavesWithRun) {
-            // Who misses it is woken after we let the lock go.
+            // A member that misses the returned run is woken after the caller releases the lock.
             entry.give_back(run.start..run.end.min(hold.end()));
         }
     }
 
-    /// Takes back from the members of a group what they rest on. Those that are reading give back themselves as soon as
-    /// they rest.
+    /// Takes back the prefetched values of a group's paused members. A busy member returns its values itself when it
+    /// next pauses.
     pub(super) fn recall(&mut self, group: &Arc<Group>, barrier: Barrier) {
         let index = self.index_of(group);
-        // Relaxed: stored under the lock. Release: pairs with the Acquire in `Run::claim`. The heavy half behind it
-        // pairs with the light halves in `Run`.
+        // Relaxed load: only stored under the lock. Release: pairs with the Acquire in `Run::claim`. The heavy barrier
+        // below pairs with the light barriers in `Run`.
         group.recalls.store(group.recalls.load(Ordering::Relaxed) + 1, Ordering::Release);
         if !is_seeded(Bug::RingRecallsUnfenced) {
             barrier.heavy();
@@ -216,13 +223,13 @@ impl Groups {
         recalled.into_iter().for_each(|run| entry.give_back(run));
     }
 
-    /// Puts back what a member holds and was asked for.
+    /// Returns a member's unread run to its group, in response to a recall.
     pub(super) fn give_back(&mut self, group: &Arc<Group>, run: Range<u64>) {
         let index = self.index_of(group);
         self.entries[index].give_back(run);
     }
 
-    /// Hands a member something that another left behind, the lowest first, at most `max` values.
+    /// Assigns up to `max` of the group's returned values to a member, lowest positions first.
     pub(super) fn take_returned(&mut self, group: &Arc<Group>, hold: &Hold, max: u64) -> Option<Range<u64>> {
         let index = self.index_of(group);
         let entry = &mut self.entries[index];
@@ -239,7 +246,7 @@ impl Groups {
         Some(taken)
     }
 
-    /// Takes the gaps below `position`, of which no member was told yet.
+    /// Removes the group's unreported gaps that start below `position`, and returns their total size.
     pub(super) fn take_gaps(&mut self, group: &Arc<Group>, position: u64) -> Gaps {
         let index = self.index_of(group);
         let gaps = &mut self.entries[index].gaps;
@@ -252,7 +259,8 @@ impl Groups {
         Gaps { missed, has_more: !gaps.is_empty() }
     }
 
-    /// Whether room may come from dropping what is published: there is no group, or one that may miss values.
+    /// Returns whether writers can free slots by dropping published values. They can if there is no group, or if any
+    /// group is lossy.
     pub(super) fn may_drop(&self) -> bool {
         self.entries.is_empty() || self.entries.iter().any(|entry| entry.group.is_lossy)
     }
@@ -268,24 +276,25 @@ impl Groups {
         self.entries.iter().map(state).collect()
     }
 
-    /// What lies in the places of a ring whose one group takes values out: below `end`, claimed by nobody who is left.
+    /// Returns the positions below `end` that still hold a value in a queue: returned runs and unclaimed positions. The
+    /// queue must have no members left.
     pub(super) fn untaken(&self, end: u64) -> Vec<Range<u64>> {
         let unclaimed = |entry: &Entry| std::iter::once(entry.group.position()..end);
         self.entries.iter().flat_map(|entry| entry.returned.iter().cloned().chain(unclaimed(entry))).collect()
     }
 
-    /// Values that no member of the group has read.
+    /// Returns the number of values that no member of the group has read.
     pub(super) fn lag(&self, group: &Arc<Group>, sent: u64) -> u64 {
         self.entries[self.index_of(group)].lag(sent)
     }
 
-    /// Whether a member of the group holds something.
+    /// Returns whether any member of the group holds claimed values.
     pub(super) fn is_being_read(&self, group: &Arc<Group>) -> bool {
         self.entries[self.index_of(group)].holds.iter().any(|hold| hold.is_held())
     }
 
     fn index_of(&self, group: &Arc<Group>) -> usize {
-        self.entries.iter().position(|entry| Arc::ptr_eq(&entry.group, group)).expect("a group has its members")
+        self.entries.iter().position(|entry| Arc::ptr_eq(&entry.group, group)).expect("a group stays registered while it has members")
     }
 }
 
@@ -301,13 +310,13 @@ impl Entry {
         held + returned + sent.saturating_sub(self.group.position())
     }
 
-    /// The lowest position that a member holds.
+    /// Returns the lowest position that any member holds, or `IDLE`.
     fn marked(&self) -> u64 {
         self.holds.iter().map(|hold| hold.lowest()).min().unwrap_or(IDLE)
     }
 
     fn lowest(&self) -> u64 {
-        // The head before the marks: if it is beyond a claim, the claim's mark is there (C-5).
+        // Load the head before the marks. If the head is past a claim, that claim's mark is then visible (RING-5).
         let (head, mark) = if is_seeded(Bug::RingReadsMarksFirst) {
             let mark = self.marked();
             (self.group.position(), mark)
@@ -317,7 +326,7 @@ impl Entry {
         self.returned.iter().map(|range| range.start).fold(head.min(mark), u64::min)
     }
 
-    /// Drops what members left behind below `want`.
+    /// Drops the returned values below `want` and records them as gaps.
     fn drop_returned(&mut self, want: u64, mut on_drop: impl FnMut(u64)) {
         for index in 0..self.returned.len() {
             let range = self.returned[index].clone();
@@ -326,7 +335,8 @@ impl Entry {
                 self.returned[index].start = end;
                 self.add_gap(range.start..end);
                 (range.start..end).for_each(&mut on_drop);
-                // Relaxed, thrice: under the lock, which whoever follows it takes; for people.
+                // Relaxed (all three): `drops` is stored under the lock, and a reader that sees the change takes the
+                // lock. `dropped` is only used for metrics.
                 self.group.drops.store(self.group.drops.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
                 self.group.dropped.fetch_add(end - range.start, Ordering::Relaxed);
             }
@@ -343,7 +353,7 @@ impl Entry {
     }
 
     fn note_returned(&self) {
-        // Relaxed: a hint; who follows it takes the lock.
+        // Relaxed: only a hint. A member that acts on it takes the lock.
         self.group.has_returned.store(!self.returned.is_empty(), Ordering::Relaxed);
     }
 
@@ -355,7 +365,7 @@ impl Entry {
     }
 
     fn count_members(&self) {
-        // Relaxed: a hint at how much to leave for the others.
+        // Relaxed: only a hint for how many values a member should leave for the others.
         self.group.members.store(self.holds.len(), Ordering::Relaxed);
     }
 }

@@ -1,46 +1,63 @@
-//! A ring that several writers fill and several groups of readers see, each value in its place: no copies, no locks.
+//! A bounded multicast ring. Several writers publish values, and every group of readers sees each value in place,
+//! without a copy. The fast paths take no lock.
 //!
-//! The numbers that carry it, all of them positions counted from 0:
+//! # Positions
+//!
+//! All counters are positions, which count up from 0 and are never reused:
 //!
 //! ```text
-//!   gate ≤ every group's head ≤ end of what is visible ≤ tail ≤ granted ≤ gate + capacity
+//!   gate ≤ every group's head ≤ visible end ≤ tail ≤ granted ≤ gate + capacity
 //! ```
 //!
-//! - `tail`: the next position to be claimed (where there is one writer: to be published).
-//! - `gate`: a lower bound of what anybody may still read. It may be stale, never ahead.
-//! - `granted`: how far the room goes that was given to writers. A writer takes room for several values at once, as
-//!   *credit*, and claims within it by a bare `fetch_add`. Credit is no position: it can be kept, used later, or
-//!   given back, so nobody ever holds a position he has no value for.
+//! - `tail` is the next position to be claimed. In a single-writer ring, it is the next position to be published.
+//! - The *visible end* is the first position that is not yet published.
+//! - A group's `head` is the next position that none of its members has claimed.
+//! - `gate` is a lower bound on the positions that any reader may still read. It may be stale, but is never too high.
+//! - `granted` is the total capacity that has been granted to writers. A writer takes capacity for several values at
+//!   once, as *credit*, and spends it by claiming positions with a plain `fetch_add`. Credit is not tied to a position.
+//!   A writer can keep it, use it later or return it, and so never holds a position for which it has no value.
 //!
-//! Invariants:
-//! - C-1: a position is claimed only out of credit, and credit is granted up to `gate + capacity`. So the place of
-//!   position `p` is no longer read by anybody when `p` is claimed.
-//! - C-2: a claimed position is its writer's alone until it publishes it. No stranger's code runs in between.
-//! - C-3: a published position below the gate plus the capacity holds its value, unless it lies at or beyond the end
-//!   of a closed ring, where no reader looks (C-6).
-//! - C-4: a group's head never passes what is visible, and no group is begun beyond it. So neither does the gate, and
-//!   no place is given to a second writer while a first is still busy with it.
-//! - C-5: what readers hold is at or above their group's head, or marked: a member's mark is stored before the head
-//!   passes it, and a refresh reads heads before marks. What is marked is its member's alone while that is busy; what
-//!   it rests on can be recalled.
-//! - C-6: a ring is closed at a position. Values below are read; a writer that published at or above takes its value
-//!   back.
+//! A *run* is a range of positions that one reader reads next. A group member protects its run with a *mark*, the
+//! lowest position that it still needs. The `prefetch` module describes marks and how runs are recalled.
 //!
-//! Why a claim may rely on credit that another writer took: a position `p` is claimed by the `p + 1`th unit of credit
-//! that is used, so at least one of the units used up to then comes from a grant that ended beyond `p`, and that
-//! grant had seen the gate beyond `p - capacity`. Whoever used that unit has claimed before, and claims are ordered
-//! (AcqRel), so what the grant saw is seen here, too.
+//! # Invariants
 //!
-//! Not as one would expect:
-//! - **Credit, not a reserve.** "Claim if `tail + n ≤ gate + capacity`" by a bare `fetch_add` overruns the ring where the
-//!   claim comes late. The right to claim is counted by itself, in `granted`, and can be kept or given back: so the check
-//!   is exact, and cancelled futures and closed topics leave no hole. **No tombstones**: a value is made before the
-//!   claim, what it overwrites is dropped after publication, and a panic finds nothing half done.
-//! - **A ring is closed at a position**, not by a flag: `Ok` means read. **A group begins at the end of what is visible**,
-//!   not at the tail: beyond a writer at work, the gate could pass it. **All who sleep are woken**, so a future may be
-//!   dropped at any time. A fence's two halves (`sync::Barrier`): who publishes pays the least, who goes to sleep the rest.
-//! - **A queue is a way of keeping** with a group that is always there. Moving values out of any topic that has one group
-//!   would change what `recv` means when a second one joins.
+//! - RING-1: a position is only claimed with credit, and credit is only granted up to `gate + capacity`. So when
+//!   position `p` is claimed, no reader is still reading the previous value in its slot.
+//! - RING-2: a writer has exclusive access to a claimed position until it publishes it. No user code runs in between.
+//! - RING-3: a published position below `gate + capacity` holds its value, unless it is at or past the end of a closed
+//!   ring, where readers never read (RING-6).
+//! - RING-4: a group's head never passes the visible end, and no group starts past it. So the gate does not pass it
+//!   either, and a slot is never granted to a second writer while the first is still writing to it.
+//! - RING-5: every position that a reader holds is at or above its group's head, or is protected by a mark. A member
+//!   stores its mark before the head passes it, and a refresh of the gate loads heads before marks. A member has
+//!   exclusive use of its marked run while it is busy. While it is paused, the run can be recalled.
+//! - RING-6: a ring is closed at a position. Values below that position are delivered. A writer that published at or
+//!   above it takes its value back.
+//!
+//! # Why a claim can rely on another writer's credit
+//!
+//! Position `p` is claimed with the `p + 1`th unit of credit to be spent. So at least one of the units spent up to then
+//! comes from a grant that ended past `p`, and that grant saw the gate past `p - capacity`. The writer that spent that
+//! unit claimed no later than the claim of `p`. Claims are AcqRel operations on `tail`, so the writer of `p` also sees
+//! everything that the grant saw.
+//!
+//! # Design decisions
+//!
+//! - **Writers use credit instead of checking the tail.** Checking `tail + n ≤ gate + capacity` and then claiming with
+//!   `fetch_add` overruns the ring if the claim is delayed. The right to claim is therefore counted separately, in
+//!   `granted`, and can be kept or returned. The check is exact, and neither a cancelled future nor closing leaves a
+//!   hole.
+//! - **There are no tombstones.** A value is constructed before its position is claimed, and the value that it
+//!   overwrites is dropped after publication. A panic therefore never leaves a slot half written.
+//! - **A ring is closed at a position, not by a flag.** A send that returns `Ok` is therefore always readable.
+//! - **A new group starts at the visible end, not at the tail.** If it started past a position that a writer is still
+//!   filling, the gate could pass that position.
+//! - **A notification wakes all waiters.** A future can therefore be dropped at any time without losing a wake-up.
+//! - **Fences are asymmetric** (`sync::Barrier`). Publishing runs the cheap half, and a thread that is about to sleep
+//!   runs the expensive half.
+//! - **A queue is a separate drop policy** with one permanent group. Moving values out of any topic that happens to
+//!   have one group would change the meaning of `recv` when a second group joins.
 
 mod slots;
 mod config;

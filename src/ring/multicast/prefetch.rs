@@ -1,36 +1,36 @@
-//! What a member of a group has claimed and not read, where the others can see it.
+//! Values that a group member has claimed but not yet read, tracked where other threads can see them.
 //!
-//! A member that is reading is *busy*; one that still has values in its hand and reads none of them at the moment is
-//! *resting*. What a member rests on can be recalled by others, under the groups' lock:
+//! A member is *busy* while it reads. It is *paused* if it holds prefetched values but is not reading any of them.
+//! Another thread can *recall* a paused member's values while holding the groups lock:
 //!
 //! ```text
-//!   the member, before it reads on          who recalls
-//!   mark: busy at `next`                    the group's `recalls` + 1
-//!   light half                              heavy half
-//!   `recalls` as before? read on            mark: resting? then the run is taken, and ends at `next`
-//!   otherwise: the lock, and see
+//!   member, before it resumes                recalling thread
+//!   store the mark: busy at `next`           increment the group's `recalls`
+//!   light barrier                            heavy barrier
+//!   if `recalls` is unchanged, read          if the mark is paused, take the run and set its end to `next`
+//!   otherwise, lock and check the run's end
 //! ```
 //!
-//! One of the two sees the other. The same again when a member begins to rest: either it is found resting, or it sees
-//! that it was asked, and gives back by itself.
+//! The barriers guarantee that at least one side sees the other's store. The same protocol runs when a member pauses:
+//! either the recalling thread sees the paused mark, or the member sees the recall and returns its values itself.
 
 use std::ops::Range;
 
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 
-/// A member's claim. Marks are stored by their member, and by who recalls.
+/// The run of positions that one group member has claimed. The member writes it, and so does a thread that recalls it.
 #[derive(Debug)]
 pub(super) struct Hold {
-    /// Nothing below this position is held; with `RESTING` where it is not being read. Or `IDLE`.
+    /// The lowest position that the member holds, or `IDLE`. The `PAUSED` bit is set while the member is not reading.
     mark: AtomicU64,
-    /// Where the run ends that was claimed. Stored before its mark; moved by who recalls it, under the groups' lock.
+    /// The end of the claimed run. The member stores it before the mark. A recall lowers it under the groups lock.
     end: AtomicU64,
 }
 
-/// Nothing is held.
+/// The mark of a member that holds no values.
 pub(super) const IDLE: u64 = u64::MAX;
-/// Beside the position of a mark; positions do not come so far.
+/// The bit that is set in a paused member's mark. Positions never grow large enough to use it.
 const RESTING: u64 = 1 << 63;
 
 impl Hold {
@@ -38,47 +38,50 @@ impl Hold {
         Self { mark: AtomicU64::new(IDLE), end: AtomicU64::new(0) }
     }
 
-    // ── The member's ──
+    // ── Called by the owning member ──
 
-    /// To be called before the run is claimed, so that who sees the claim sees the mark (C-5).
+    /// Marks `run` as held. Call this before claiming the run, so that any thread that sees the claim also sees the
+    /// mark (RING-5).
     #[inline]
     pub(super) fn begin(&self, run: &Range<u64>) {
-        // Relaxed: nobody looks at it before it finds the mark resting, which is stored later, with Release.
+        // Relaxed: a recall only loads `end` after seeing a paused mark, which is stored later with Release.
         self.end.store(run.end, Ordering::Relaxed);
         if !is_seeded(Bug::RingClaimsUnmarked) {
-            // Release: it hides the mark before it, by which others learn that the run before is read. It comes before
-            // the claim's own Release, too. Relaxed: a seeded bug.
+            // This store replaces the previous mark, whose Release told other threads that the previous run was read,
+            // so it must give the same guarantee. It also precedes the Release of the claim itself.
+            // Release: pairs with the Acquire in `load`. Relaxed is a seeded bug.
             let done = if is_seeded(Bug::RingMarksRelaxed) { Ordering::Relaxed } else { Ordering::Release };
             self.mark.store(run.start, done);
         }
     }
 
-    /// Reads on at `next`. A light half, and a look at the group's recalls, are to follow.
+    /// Marks the member as busy at `next`. The caller must then run a light barrier and check the group's `recalls`.
     #[inline]
     pub(super) fn resume(&self, next: u64) {
-        self.mark.store(next, Ordering::Release); // Release: as in `begin`.
+        self.mark.store(next, Ordering::Release); // Release: pairs with the Acquire in `load`.
     }
 
-    /// All before `next` is read, and `next` is not being read. The same is to follow.
+    /// Marks the member as paused, with everything before `next` read. The caller must then run a light barrier and
+    /// check the group's `recalls`.
     #[inline]
     pub(super) fn rest(&self, next: u64, done: Ordering) {
         self.mark.store(next | RESTING, done);
     }
 
-    /// All is read, or given up.
+    /// Clears the mark, after the member has read or returned its whole run.
     #[inline]
     pub(super) fn release(&self, done: Ordering) {
         self.mark.store(IDLE, done);
     }
 
-    /// Where the run ends by now. Under the groups' lock.
+    /// Returns the end of the run, which a recall may have lowered. The result is exact only under the groups lock.
     pub(super) fn end(&self) -> u64 {
-        self.end.load(Ordering::Relaxed) // Relaxed: moved under the lock.
+        self.end.load(Ordering::Relaxed) // Relaxed: a recall stores it under the lock.
     }
 
-    // ── The others', under the groups' lock ──
+    // ── Called by other threads, under the groups lock ──
 
-    /// The lowest position that is held, or `IDLE`.
+    /// Returns the lowest position that the member holds, or `IDLE`.
     pub(super) fn lowest(&self) -> u64 {
         match self.load() {
             IDLE => IDLE,
@@ -86,7 +89,7 @@ impl Hold {
         }
     }
 
-    /// How many values are held and not read. For people.
+    /// Returns the number of values that the member holds but has not read. Only used for metrics.
     pub(super) fn unread(&self) -> u64 {
         match self.load() {
             IDLE => 0,
@@ -98,21 +101,23 @@ impl Hold {
         self.load() != IDLE
     }
 
-    /// Takes what the member rests on.
+    /// Takes the unread part of a paused member's run. Returns `None` if the member is busy or holds nothing.
     pub(super) fn recall(&self) -> Option<Range<u64>> {
         let mark = self.load();
         if mark == IDLE || mark & RESTING == 0 {
             return None;
         }
         let (next, end) = (mark & !RESTING, self.end());
-        // Relaxed, twice: who looks at marks takes the lock that we hold, and so does the member, which was asked.
+        // Relaxed (both): other threads load marks under the groups lock, which the caller holds. The member also takes
+        // that lock once it sees the recall.
         self.end.store(next, Ordering::Relaxed);
         self.mark.store(IDLE, Ordering::Relaxed);
         (next < end).then_some(next..end)
     }
 
     fn load(&self) -> u64 {
-        // Acquire: pairs with the Release of the member: what it has read below is read, and what it saw is seen.
+        // Acquire: pairs with the member's Release stores. The member's reads below the mark have finished, and the
+        // caller sees everything that the member saw.
         self.mark.load(Ordering::Acquire)
     }
 }

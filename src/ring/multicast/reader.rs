@@ -1,4 +1,4 @@
-//! A reader: a member of a group, and the run of values that it is reading.
+//! The read path of a ring: a group member, and the run of values that it is reading.
 
 use std::fmt;
 use std::ops::Deref;
@@ -17,49 +17,51 @@ use crate::ring::multicast::ring::Ring;
 use crate::ring::notify::{Notify, Patience, Waiting};
 use crate::ring::seeded_bugs::{Bug, is_light_half_left_out, is_seeded};
 
-/// One of the ring's readers.
+/// A handle that reads values from a ring as a member of a group.
 pub(crate) struct Reader<T> {
     ring: Arc<Ring<T>>,
     run: Run,
     patience: Patience,
-    /// The registration of a task that polls.
+    /// The waker registration that `poll_ready` keeps between polls.
     polled: Option<Waiting<Readers<T>>>,
 }
 
-/// Why there is no next value just now.
+/// The reason why a reader cannot return the next value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Stop {
-    /// The group missed this many values here. Ask again for the next one.
+    /// The group missed this many values at this point. The next read continues after the gap.
     Lagged(u64),
-    /// The ring is closed, and all of it was read, or is in the hands of other members.
+    /// The ring is closed, and the group has read all of its values.
     Closed,
 }
 
-/// What a member may read next: a part of the ring that is its own, or, for a reader alone, that it has seen.
+/// The positions `next..end` that a reader may read next. A group member has claimed them. A single lossless reader has
+/// only seen that they are published.
 struct Run {
     group: Arc<Group>,
     hold: Arc<CachePadded<Hold>>,
-    /// The group's, at hand.
+    /// A cached copy of the group's `is_claimed`.
     is_claimed: bool,
     next: u64,
     end: u64,
-    /// The group's `recalls` before our claim, or when we last did what they ask for.
+    /// The group's `recalls` as of just before this member's claim, or when it last handled a recall.
     recalls_seen: u64,
-    /// The group's `drops` when we last looked and found no gap, or none that is still ahead.
+    /// The group's `drops` as of the last check that left no unreported gap.
     drops_seen: u64,
-    /// Whether the last run was so short that we are at the writers' heels.
+    /// Whether the last run was short, which means that this reader is close behind the writers.
     is_close: bool,
 }
 
-/// A run is looked for no further than this: so many marks are a few cache lines.
+/// Maximum length of a run. The flags of that many slots occupy only a few cache lines.
 const RUN_MAX: u64 = 256;
-/// A run below this is a short one.
+/// A run with fewer values than this counts as short.
 const SHORT: u64 = 16;
-/// PAUSEs after a short run, so that reader and writer do not take a cache line from each other for each value.
+/// Number of spin-loop hints after a short run. The pause keeps a cache line from bouncing between reader and writer
+/// for every value.
 const POLITE_PAUSES: u32 = 4;
-/// PAUSEs after a lost claim.
+/// Number of spin-loop hints after losing the race for a claim.
 const LOST_PAUSES: u32 = 8;
-/// A visited run moves the head at least after this share of the ring.
+/// `Reader::visit` publishes its progress at least once per `capacity / VISIT_DIVISOR` values.
 const VISIT_SHARE: u64 = 8;
 
 impl<T> Ring<T> {
@@ -70,9 +72,9 @@ impl<T> Ring<T> {
             let mut groups = self.groups();
             let (group, hold) = groups.join(joining, misses_oldest, |groups| match joining.start {
                 Start::Oldest => self.gate(),
-                // The end of what is visible, not the tail: a group never begins beyond a writer at work (C-4).
+                // Start at the visible end, not the tail: a group must not start past an unpublished position (RING-4).
                 Start::Latest => {
-                    // Acquire: pairs with the claims' and publications' Release.
+                    // Acquire: pairs with the Release of claims and publications.
                     let tail = self.sent().min(self.tail.load(Ordering::Acquire));
                     let from = groups.highest().unwrap_or_else(|| self.gate());
                     if is_seeded(Bug::RingJoinsAtTail) {
@@ -84,26 +86,27 @@ impl<T> Ring<T> {
             });
             self.note_groups(&groups);
             if self.policy.keeping == Keeping::UntilTaken {
-                // A member that was alone has taken long runs.
+                // A queue's only member prefetches long runs. Recall them, so that the new member gets some values.
                 groups.recall(&group, self.barrier);
             }
             Run::new(group, hold)
         };
-        // It may begin beyond a gate that writers wait for, and they are not told of publications any more.
+        // Wake blocked writers. The new group may start past the gate that they are waiting for, and publications may
+        // no longer notify them.
         self.writers.notify_all();
         Reader { ring: Arc::clone(self), run, patience: Patience::new(strategy), polled: None }
     }
 }
 
 impl<T> Reader<T> {
-    /// Whether there is a next value, without waiting: `None` if there is none yet. A member takes at most `max` values
-    /// from its group at once.
+    /// Checks for a next value without blocking. Returns `None` if there is none yet. A member that has no run claims
+    /// up to `max` values from its group, or more if it is a queue's only member.
     #[inline(always)]
     pub(crate) fn ready(&mut self, max: u64) -> Option<Result<(), Stop>> {
         if self.run.has_next(&self.ring) { Some(Ok(())) } else { self.run.refill(&self.ring, max) }
     }
 
-    /// Waits for the next value; `None` if the time is up before.
+    /// Blocks until a next value is ready. Returns `None` if the deadline passes first.
     #[inline(always)]
     pub(crate) fn wait(&mut self, max: u64, deadline: Deadline) -> Option<Result<(), Stop>> {
         if self.run.has_next(&self.ring) { Some(Ok(())) } else { self.wait_for(max, deadline) }
@@ -121,7 +124,7 @@ impl<T> Reader<T> {
         ring.readers.wait_with(patience, deadline, || run.refill(ring, max))
     }
 
-    /// As [`wait`](Self::wait), for a task.
+    /// Waits asynchronously until a next value is ready.
     pub(crate) async fn wait_async(&mut self, max: u64) -> Result<(), Stop> {
         let Self { ring, run, .. } = self;
         if run.has_next(ring) {
@@ -130,7 +133,7 @@ impl<T> Reader<T> {
         ring.readers.until(|| run.refill(ring, max)).await
     }
 
-    /// The same for a task that polls by hand: its registration stays until it is answered or the reader is dropped.
+    /// Polls for a next value. The task's waker stays registered until a poll is ready or the reader is dropped.
     pub(crate) fn poll_ready(&mut self, cx: &mut Context<'_>, max: u64) -> Poll<Result<(), Stop>> {
         let Self { ring, run, polled, .. } = self;
         if run.has_next(ring) {
@@ -140,65 +143,67 @@ impl<T> Reader<T> {
         waiting.poll_ready(cx, || run.refill(ring, max))
     }
 
-    /// The next position this reader reads, as far as it knows.
+    /// Returns the next position that this reader expects to read. Another member of its group may claim that position
+    /// first.
     pub(crate) fn position(&self) -> u64 {
-        // What a member rests on may have been recalled.
+        // A paused member's run may have been recalled.
         let end = if self.run.is_claimed { self.run.end.min(self.run.hold.end()) } else { self.run.end };
         if self.run.next < end { self.run.next } else { self.run.group.position() }
     }
 
-    /// Values sent and read by no member of this group, as far as it knows.
+    /// Returns the approximate number of sent values that no member of this reader's group has read.
     pub(crate) fn lag(&self) -> u64 {
         self.ring.groups().lag(&self.run.group, self.ring.sent())
     }
 
-    /// Values that this group missed, all together.
+    /// Returns the total number of values that this reader's group has missed.
     pub(crate) fn missed(&self) -> u64 {
         self.run.group.dropped()
     }
 
-    /// Whether the group is made to miss values rather than hold a full ring back.
+    /// Returns whether the group skips its oldest values instead of blocking writers when the ring is full.
     pub(crate) fn is_lossy(&self) -> bool {
         self.run.group.is_lossy
     }
 
-    /// Values of the run of a reader that is ready.
+    /// Returns the number of unread values in this reader's current run.
     #[cfg(all(test, not(shuttle)))]
     pub(crate) fn in_hand(&self) -> u64 {
         self.run.end - self.run.next
     }
 
-    /// Takes the next value out of its place.
+    /// Moves the next value out of its slot.
     ///
     /// # Panics
-    /// If the reader is not ready, or if the ring keeps values.
+    /// If the reader is not ready, or if the ring is not a queue (`DropPolicy::UntilTaken`).
     #[inline(always)]
     pub(crate) fn take(&mut self) -> T {
-        assert!(self.ring.policy.keeping == Keeping::UntilTaken, "values of this ring are not taken out");
+        assert!(self.ring.policy.keeping == Keeping::UntilTaken, "only a queue allows taking values");
         let position = self.run.next;
-        assert!(position < self.run.end, "a reader that is not ready");
-        // SAFETY: claimed by this member alone, who is busy with it (C-5), published (C-3), and taken once, as the run
-        // moves on.
+        assert!(position < self.run.end, "no value is ready; call `ready` or `wait` first");
+        // SAFETY: only this member has claimed the position, and it is busy, so the run cannot be recalled (RING-5).
+        // The value is published (RING-3). It is taken only once, because the run advances next.
         let value = unsafe { self.ring.slots.take(position) };
         self.run.advance_taken(&self.ring, position + 1);
         value
     }
 
-    /// Takes the values of the run out, at most `max`, and says how many.
+    /// Moves up to `max` values of the current run into `values`, and returns their number.
     ///
     /// # Panics
-    /// As [`take`](Self::take).
+    /// If the reader is not ready, or if the ring is not a queue (`DropPolicy::UntilTaken`).
     pub(crate) fn take_many(&mut self, max: u64, values: &mut Vec<T>) -> usize {
-        assert!(self.ring.policy.keeping == Keeping::UntilTaken, "values of this ring are not taken out");
+        assert!(self.ring.policy.keeping == Keeping::UntilTaken, "only a queue allows taking values");
         let start = self.run.next;
-        assert!(start < self.run.end, "a reader that is not ready");
+        assert!(start < self.run.end, "no value is ready; call `ready` or `wait` first");
         let end = self.run.end.min(start.saturating_add(max));
-        // Cannot lose: so many lie in memory.
+        // The cast cannot truncate: that many values are in memory.
         let count = (end - start) as usize;
-        // Before the first is taken: from then on nothing may panic.
+        // Reserve first: nothing may panic between taking the first value and advancing the run.
         values.reserve(count);
         for position in start..end {
-            // SAFETY: as in `take`.
+            // SAFETY: this busy member has exclusive use of the run (RING-5), and the values are published (RING-3).
+            // Each is taken only once, because the run advances next.
             values.push(unsafe { self.ring.slots.take(position) });
         }
         self.run.advance_taken(&self.ring, end);
@@ -207,41 +212,43 @@ impl<T> Reader<T> {
 }
 
 impl<T: Sync> Reader<T> {
-    /// Lends the next value. It counts as read when `f` ends, also by a panic.
+    /// Calls `f` with a reference to the next value. The value counts as read when `f` returns or panics.
     ///
     /// # Panics
-    /// If the reader is not ready; in debug builds, if the ring's values are taken out: what was read would never be
-    /// dropped.
+    /// If the reader is not ready. In debug builds, also if the ring is a queue, where a value that is read in place
+    /// would never be dropped.
     #[inline(always)]
     pub(crate) fn read<R>(&mut self, f: impl FnOnce(&T) -> R) -> R {
-        debug_assert!(self.ring.policy.keeping != Keeping::UntilTaken, "values of this ring are not lent");
+        debug_assert!(self.ring.policy.keeping != Keeping::UntilTaken, "a queue's values cannot be borrowed");
         let position = self.run.next;
-        assert!(position < self.run.end, "a reader that is not ready");
+        assert!(position < self.run.end, "no value is ready; call `ready` or `wait` first");
         let progress = Progress { ring: &self.ring, next: position + 1, run: &mut self.run };
-        // SAFETY: published (C-3); held by our head or mark until `progress` ends (C-5), also where readers take values
-        // out: what is claimed is taken by its member alone.
+        // SAFETY: the value is published (RING-3), and this reader's head or mark protects it until `progress` is
+        // dropped (RING-5). That also holds in a queue, where only the member that claimed a value may take it.
         let answer = unsafe { progress.ring.slots.read(position, f) };
         drop(progress);
         answer
     }
 
-    /// Lends each value of the run, at most `max`, and says how many. Where `f` panics, the rest stays to be read.
+    /// Calls `f` on up to `max` values of the current run, and returns their number. If `f` panics, the value that it
+    /// was given counts as read, and the later values remain unread.
     ///
     /// # Panics
-    /// In debug builds, if the ring's values are taken out.
+    /// In debug builds, if the ring is a queue.
     pub(crate) fn visit(&mut self, max: u64, mut f: impl FnMut(&T)) -> u64 {
-        debug_assert!(self.ring.policy.keeping != Keeping::UntilTaken, "values of this ring are not lent");
+        debug_assert!(self.ring.policy.keeping != Keeping::UntilTaken, "a queue's values cannot be borrowed");
         let start = self.run.next;
         let end = self.run.end.min(start.saturating_add(max));
         let stride = (self.ring.capacity() / VISIT_SHARE).max(1);
-        // Between two strides the rest may be recalled.
+        // The rest of the run can be recalled between two strides.
         while self.run.next < end && self.run.has_next(&self.ring) {
             let from = self.run.next;
             let until = end.min(from + stride);
             let mut progress = Progress { ring: &self.ring, next: from, run: &mut self.run };
             for position in from..until {
                 progress.next = position + 1;
-                // SAFETY: as in `read`.
+                // SAFETY: the value is published (RING-3), and this reader's head or mark protects it until `progress`
+                // is dropped (RING-5).
                 unsafe { progress.ring.slots.read(position, &mut f) };
             }
         }
@@ -249,7 +256,7 @@ impl<T: Sync> Reader<T> {
     }
 }
 
-/// Moves the run on when a visitor ends, whichever way.
+/// A guard that advances the run to `next` when the read callback returns or panics.
 struct Progress<'a, T> {
     ring: &'a Ring<T>,
     run: &'a mut Run,
@@ -264,27 +271,27 @@ impl<T> Drop for Progress<'_, T> {
 }
 
 impl Run {
-    /// A member's first. Under the groups' lock.
+    /// Creates the empty run of a new member. The caller must hold the groups lock.
     fn new(group: Arc<Group>, hold: Arc<CachePadded<Hold>>) -> Self {
         let (position, is_claimed) = (group.position(), group.is_claimed);
-        // Relaxed: stored under the lock.
+        // Relaxed: only stored under the lock.
         let recalls_seen = group.recalls.load(Ordering::Relaxed);
         Self { group, hold, is_claimed, next: position, end: position, recalls_seen, drops_seen: 0, is_close: false }
     }
 
-    /// Whether there is something in hand to read on with.
+    /// Returns whether the run has an unread value. If it does, a paused member becomes busy again.
     #[inline(always)]
     fn has_next<T>(&mut self, ring: &Ring<T>) -> bool {
         self.next < self.end && (!self.is_claimed || self.resume(ring))
     }
 
-    /// Goes on with a run that a member may have rested on; whether it is still the member's. Kept apart, as
-    /// `advance_apart`.
+    /// Marks a possibly paused member as busy, and returns whether its run still has values after any recall. It is out
+    /// of line and cold to keep the fast path of a single reader short.
     #[cold]
     #[inline(never)]
     fn resume<T>(&mut self, ring: &Ring<T>) -> bool {
         self.hold.resume(self.next);
-        // Busy comes before, whether we were asked to give back after: pairs with the heavy half in `Groups::recall`.
+        // Order the busy mark before the check for a recall. This pairs with the heavy barrier in `Groups::recall`.
         if !is_light_half_left_out() {
             ring.barrier.light();
         }
@@ -294,53 +301,55 @@ impl Run {
         self.next < self.end
     }
 
-    /// Whether members were asked to give back what they rest on. After a light half.
+    /// Returns whether the group has a recall that this member has not handled. The caller must run a light barrier
+    /// first.
     #[inline]
     fn is_recalled(&self) -> bool {
-        // Relaxed: ordered by the light half.
+        // Relaxed: ordered by the caller's light barrier.
         self.group.recalls.load(Ordering::Relaxed) != self.recalls_seen
     }
 
-    /// Finds out whether our run was taken from us while we rested.
+    /// Checks under the groups lock whether a recall took this member's run while it was paused.
     #[cold]
     fn look_after_recall<T>(&mut self, ring: &Ring<T>) {
         {
             let _recalled = ring.groups();
             self.end = self.hold.end();
             if self.next < self.end {
-                // Not yet, for we were busy. It is given back when we rest.
+                // The recall found this member busy and left the run alone. The member returns it when it next pauses.
                 return;
             }
-            // Relaxed: stored under the lock.
+            // Relaxed: only stored under the lock.
             self.recalls_seen = self.group.recalls.load(Ordering::Relaxed);
-            self.hold.release(Ordering::Release); // Release: as `done`.
+            self.hold.release(Ordering::Release); // Release: pairs with `Prefetch::load`.
         }
-        // A writer may have seen our mark, which was below what is held by others now, and gone to sleep.
+        // A writer may have gone to sleep after seeing this member's mark, which was below every position still held.
         ring.writers.notify_all();
         self.tell_end(ring);
     }
 
-    /// Gives back what we would rest on, as we were asked to.
+    /// Returns the unread part of this member's run to the group, in response to a recall.
     #[cold]
     fn give_back<T>(&mut self, ring: &Ring<T>) {
         {
             let mut groups = ring.groups();
-            // Relaxed: stored under the lock.
+            // Relaxed: only stored under the lock.
             self.recalls_seen = self.group.recalls.load(Ordering::Relaxed);
             groups.give_back(&self.group, self.next..self.hold.end());
-            self.hold.release(Ordering::Release); // Release: as `done`.
+            self.hold.release(Ordering::Release); // Release: pairs with `Prefetch::load`.
         }
         self.end = self.next;
         ring.readers.notify_all();
     }
 
-    /// Finds values to read: `None` if there are none yet.
+    /// Finds the next run of values to read. Returns `None` if there is none yet.
     fn refill<T>(&mut self, ring: &Ring<T>, max: u64) -> Option<Result<(), Stop>> {
-        debug_assert!(self.next == self.end, "a run is refilled at {} before its end {}", self.next, self.end);
+        debug_assert!(self.next == self.end, "run refilled at position {}, before its end {}", self.next, self.end);
         if self.is_claimed { self.claim(ring, max) } else { self.look(ring) }
     }
 
-    /// A reader alone: what it has seen is its own, since the gate waits for its head.
+    /// Extends the run of a single lossless reader. No claim is needed, because the gate cannot pass this reader's
+    /// head.
     #[inline]
     fn look<T>(&mut self, ring: &Ring<T>) -> Option<Result<(), Stop>> {
         match self.visible_end(ring, self.next, RUN_MAX) {
@@ -354,23 +363,24 @@ impl Run {
         }
     }
 
-    /// A member: a part of what is visible, claimed from the group's head.
+    /// Claims a share of the published values by advancing the group's head. Values that other members returned come
+    /// first.
     fn claim<T>(&mut self, ring: &Ring<T>, max: u64) -> Option<Result<(), Stop>> {
-        // Before we look for company. Acquire: pairs with the Release in `Groups::recall`: who asked for a recall
-        // because it joined is counted by now.
+        // Load this before the member count. Acquire: pairs with the Release in `Groups::recall`, so a member whose
+        // join caused a recall is included in that count.
         self.recalls_seen = self.group.recalls.load(Ordering::Acquire);
         let max = self.most(ring, max);
-        // Relaxed: a hint; who returns wakes those who miss it.
+        // Relaxed: only a hint. The thread that returns values wakes the members that miss it.
         if self.group.has_returned.load(Ordering::Relaxed) && self.take_returned(&mut ring.groups(), max) {
             return Some(Ok(()));
         }
         loop {
             let head = self.group.position();
-            // Before the claim: who is told holds nothing.
+            // Report gaps before claiming, so that a member that gets `Lagged` holds no values.
             if let Some(missed) = self.tell_gaps(ring, head) {
                 return Some(Err(Stop::Lagged(missed)));
             }
-            // Relaxed: a hint at how many others want some.
+            // Relaxed: only a hint for how many members share the values.
             let members = self.group.members.load(Ordering::Relaxed).max(1) as u64;
             let wanted = max.saturating_mul(members).min(RUN_MAX);
             let end = match self.visible_end(ring, head, wanted) {
@@ -381,18 +391,20 @@ impl Run {
             self.is_close = end - head < SHORT.min(wanted);
             let count = ((end - head) / members).clamp(1, max);
             self.hold.begin(&(head..head + count));
-            // AcqRel: pairs with the Acquire in `Group::position`. Relaxed: it is loaded again.
+            // AcqRel: pairs with the Acquire in `Group::position`. Relaxed on failure: the head is loaded again.
             let claimed = self.group.head.compare_exchange(head, head + count, Ordering::AcqRel, Ordering::Relaxed);
             if claimed.is_err() {
-                // Release: as `done`; nothing was read.
+                // Release: pairs with the Acquire in `Prefetch::load`. No value of this run was read.
                 self.hold.release(Ordering::Release);
                 if !is_seeded(Bug::RingLosesClaimsSilently) {
-                    // A writer may have seen the mark, which is below what the others have read, and gone to sleep.
+                    // A writer may have gone to sleep after seeing this mark, which is below the other members'
+                    // progress.
                     ring.writers.notify_all();
                 }
                 self.tell_end(ring);
                 if !IS_MODEL {
-                    // The other has the head's line; asking for it at once only takes it from him again.
+                    // Back off. The winner owns the head's cache line, and retrying at once would only take it away
+                    // again.
                     (0..LOST_PAUSES).for_each(|_| spin_loop());
                 }
                 continue;
@@ -402,27 +414,29 @@ impl Run {
         }
     }
 
-    /// How many values a member claims at once, at most, if it asks for `max`.
+    /// Returns the maximum number of values that this member claims at once when the caller asks for `max`.
     #[inline]
     fn most<T>(&self, ring: &Ring<T>, max: u64) -> u64 {
         if self.group.is_lossy {
-            return 1; // What a member holds, nobody can drop.
+            return 1; // Writers cannot drop values that a member holds.
         }
-        // Relaxed: who joins after we looked at `recalls` recalls what we take. Only where values are taken out: who
-        // borrows one may be busy with it for long, and does not rest meanwhile.
+        // Only a queue's single member claims a full run. A member that borrows values may stay busy for a long time,
+        // during which its run cannot be recalled.
+        // Relaxed: a member that joins after `recalls` was loaded recalls the run that this member claims.
         let is_alone = self.group.members.load(Ordering::Relaxed) == 1;
         if is_alone && ring.policy.keeping == Keeping::UntilTaken { RUN_MAX } else { max }
     }
 
-    /// Takes on what another member left behind; whether there is something.
+    /// Takes over up to `max` values that another member returned. Returns whether there were any.
     fn take_returned(&mut self, groups: &mut Groups, max: u64) -> bool {
         let Some(returned) = groups.take_returned(&self.group, &self.hold, max) else { return false };
         (self.next, self.end) = (returned.start, returned.end);
         true
     }
 
-    /// A member at the end of a closed ring: what another left behind or rests on, what was missed and not yet told, or
-    /// the end; `None` while another is busy, for it may leave something behind.
+    /// Handles a member that has reached the end of a closed ring. It first takes values that other members returned or
+    /// have paused on, then reports any remaining gaps, and finally returns `Closed`. Returns `None` while another
+    /// member is busy, because that member may still return values.
     #[cold]
     fn claim_leftovers<T>(&mut self, ring: &Ring<T>, max: u64) -> Option<Result<(), Stop>> {
         let mut groups = ring.groups();
@@ -439,8 +453,10 @@ impl Run {
         }
     }
 
-    /// Tells members that wait at the end of a closed ring that this one holds nothing any more. Asked after the mark
-    /// was stored and writers were told, which has the light half that pairs with the heavy one in `Ring::close`.
+    /// Wakes the members that are waiting at the end of a closed ring for this member to release its run.
+    ///
+    /// Call this after storing the mark and notifying the writers. That notification runs the light barrier that pairs
+    /// with the heavy barrier in `Ring::close_locked`.
     #[inline]
     fn tell_end<T>(&self, ring: &Ring<T>) {
         if ring.is_closed() && !is_seeded(Bug::RingEndsSilently) {
@@ -448,11 +464,13 @@ impl Run {
         }
     }
 
-    /// The end of what is visible from `from` on, at most `max` values of it; or that there will be no more.
+    /// Returns the end of the published values from `from` on, at most `max` positions further. Returns `Closed` if
+    /// `from` is at or past the end of a closed ring.
     #[inline]
     fn visible_end<T>(&self, ring: &Ring<T>, from: u64, max: u64) -> Result<u64, Stop> {
         let end = ring.slots.visible_end(&ring.tail, from, from.saturating_add(max));
-        // What was seen comes before, whether the ring is closed after: pairs with the heavy half in `Ring::close`.
+        // Order the loads above before the check for closing. This pairs with the heavy barrier in
+        // `Ring::close_locked`.
         if !is_light_half_left_out() {
             ring.barrier.light();
         }
@@ -463,24 +481,25 @@ impl Run {
         }
     }
 
-    /// How many values were dropped before `position`, the group's head, if that was not told yet.
+    /// Returns the number of dropped values below `position`, the group's head, that have not been reported yet.
+    /// Returns `None` if there are none.
     #[inline]
     fn tell_gaps<T>(&mut self, ring: &Ring<T>, position: u64) -> Option<u64> {
-        // Relaxed: stored before the head passed the gap, and we have seen the head beyond it.
+        // Relaxed: `drops` is stored before the head passes a gap, and this thread has seen the head past the gap.
         let drops = self.group.drops.load(Ordering::Relaxed);
         if drops == self.drops_seen {
             return None;
         }
-        // Who drops has the lock until the gap is entered.
+        // The dropping thread holds the lock until it has recorded the gap.
         let gaps = ring.groups().take_gaps(&self.group, position);
-        // A gap ahead of this run is told behind it: until then there is something to look for.
+        // A gap past this run is reported after the run. Leave `drops_seen` unchanged until then, to check again.
         if !gaps.has_more || is_seeded(Bug::RingForgetsGaps) {
             self.drops_seen = drops;
         }
         (gaps.missed > 0).then_some(gaps.missed)
     }
 
-    /// All before `next` is read.
+    /// Records that all positions before `next` have been read, and wakes blocked writers.
     #[inline(always)]
     fn advance<T>(&mut self, ring: &Ring<T>, next: u64) {
         self.next = next;
@@ -490,20 +509,20 @@ impl Run {
             self.group.head.store(next, Self::done());
             Self::tell_writers(ring);
         }
-        // Last, for the drop of a value may panic. A writer that is faster reclaims in our place.
+        // Do this last, because a value's destructor may panic. A writer may also reclaim the values first.
         if ring.policy.keeping == Keeping::UntilConsumed {
             ring.reclaim();
         }
     }
 
-    /// All before `next` is taken out, by a member, as are all who take.
+    /// Records that all values before `next` have been taken out of a queue. A queue's readers always claim their runs.
     #[inline(always)]
     fn advance_taken<T>(&mut self, ring: &Ring<T>, next: u64) {
         self.next = next;
         self.advance_member(ring);
     }
 
-    /// Kept apart and called cold, so that a reader alone, which counts each instruction, has a short way.
+    /// Calls `advance_member` out of line. It is marked cold to keep the fast path of a single reader short.
     #[cold]
     #[inline(never)]
     fn advance_apart<T>(&mut self, ring: &Ring<T>) {
@@ -517,7 +536,7 @@ impl Run {
         } else {
             self.hold.release(Self::done());
         }
-        // With a light half, which orders what is asked below.
+        // This also runs the light barrier that orders the checks below after the store of the mark.
         Self::tell_writers(ring);
         if self.next == self.end {
             self.tell_end(ring);
@@ -526,10 +545,10 @@ impl Run {
         }
     }
 
-    /// How it is told that something was read.
+    /// Returns the memory ordering for a store that publishes this reader's progress.
     #[inline(always)]
     fn done() -> Ordering {
-        // Release: pairs with the Acquire in `Group::position` and `Hold::load`. Relaxed: a seeded bug.
+        // Release: pairs with the Acquire in `Group::position` and `Prefetch::load`. Relaxed is a seeded bug.
         if is_seeded(Bug::RingReadsOn) { Ordering::Relaxed } else { Ordering::Release }
     }
 
@@ -549,17 +568,17 @@ impl<T> Drop for Reader<T> {
             groups.leave(&self.run.group, &self.run.hold, run);
             self.ring.note_groups(&groups);
         }
-        // The gate may move, and others may read what we leave.
+        // The gate may now be able to move, and other members can read the returned values.
         self.ring.writers.notify_all();
         self.ring.readers.notify_all();
-        // Last, for the drop of a value may panic.
+        // Do this last, because a value's destructor may panic.
         if self.ring.policy.keeping == Keeping::UntilConsumed {
             self.ring.reclaim();
         }
     }
 }
 
-/// The way to a ring's readers.
+/// An owning pointer to the `Notify` that wakes a ring's readers.
 struct Readers<T>(Arc<Ring<T>>);
 
 impl<T> Deref for Readers<T> {

@@ -1,4 +1,4 @@
-//! The ring itself: what writers and readers share, and how room is granted.
+//! The state that a ring's writers and readers share, and the logic for granting credit and closing.
 
 use std::fmt;
 use std::time::Duration;
@@ -15,47 +15,48 @@ use crate::ring::multicast::slots::Slots;
 use crate::ring::notify::Notify;
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 
-/// See the invariants in the module's head.
+/// A bounded multicast ring. The parent module describes the algorithm and the invariants RING-1 to RING-6.
 pub(crate) struct Ring<T> {
     pub(super) slots: Slots<T>,
     pub(super) policy: Policy,
     pub(super) barrier: Barrier,
-    /// Where the ring was closed; `OPEN`, or `CLOSING` while that is being found out under the groups' lock.
+    /// The position at which the ring was closed, or `OPEN`. It is `CLOSING` while a thread that holds the groups lock
+    /// determines that position.
     pub(super) closed_at: AtomicU64,
-    /// Told when something was published, and when the ring is closed.
+    /// Wakes readers when a value is published and when the ring is closed.
     pub(super) readers: Notify,
-    /// Told when readers move on, when writers give credit back, and when the ring is closed; and when something was
-    /// published that may be dropped for room.
+    /// Wakes writers when readers advance, when a writer returns credit, and when the ring is closed. If `may_drop` is
+    /// set, it also wakes them when a value is published.
     pub(super) writers: Notify,
-    /// Whether that last is so. Stored under the groups' lock.
+    /// Whether a writer can free slots by dropping published values. Stored under the groups lock.
     may_drop: AtomicBool,
-    /// Nanoseconds that writers have waited for room.
+    /// Total time that writers have waited for a free slot, in nanoseconds.
     pub(super) blocked_ns: Counter,
     pub(super) tail: CachePadded<AtomicU64>,
     room: CachePadded<Room>,
-    /// Joining, leaving, refreshing the gate, closing. No stranger's code runs under it.
+    /// The groups lock, taken to join, leave, refresh the gate and close. No user code runs while it is held.
     groups: Mutex<Groups>,
 }
 
-/// What writers look at when they run out of credit.
+/// The counters that a writer reads when it runs out of credit.
 struct Room {
     granted: AtomicU64,
-    /// Stored under the groups' lock only.
+    /// A lower bound on the positions that readers may still read. Only stored under the groups lock.
     gate: AtomicU64,
 }
 
 pub(super) const OPEN: u64 = u64::MAX;
 const CLOSING: u64 = u64::MAX - 1;
 
-// SAFETY: values go from writers' threads to others, hence `T: Send`. They are lent to several threads at a time only
-// by `Reader::read` and `Reader::visit`, which ask for `T: Sync`; a place is written by one thread at a time (C-2), and
-// by none that readers hold (C-1).
+// SAFETY: values move from the writers' threads to other threads, which requires `T: Send`. Several threads can borrow
+// a value at once only through `Reader::read` and `Reader::visit`, which require `T: Sync`. Only one thread writes a
+// slot at a time (RING-2), and never while a reader holds it (RING-1).
 unsafe impl<T: Send> Sync for Ring<T> {}
-// SAFETY: as above; whoever drops the ring last drops the values that are left in it.
+// SAFETY: the ring owns its values, and the thread that drops the ring drops the remaining ones. `T: Send` allows that.
 unsafe impl<T: Send> Send for Ring<T> {}
 
 impl<T> Ring<T> {
-    /// `None` if there is not so much memory.
+    /// Creates an empty ring. Returns `None` if the slots cannot be allocated.
     ///
     /// # Panics
     /// If the capacity is not a power of two of at least 2.
@@ -77,17 +78,20 @@ impl<T> Ring<T> {
         })
     }
 
-    /// To be called when a group came or went, under the lock; and then the writers are to be told.
+    /// Updates `may_drop` after a group was added or removed. Call this under the groups lock, and notify the writers
+    /// afterwards.
     pub(super) fn note_groups(&self, groups: &Groups) {
-        // Relaxed: who misses a change did publish before the writers are told of it.
+        // Relaxed: a writer that misses this store has published before the notification that follows the store, so the
+        // woken writers see its value.
         self.may_drop.store(groups.may_drop(), Ordering::Relaxed);
     }
 
-    /// Tells those who wait for something to be published. With a light half between the two.
+    /// Wakes the threads that are waiting for a value to be published. Runs a light barrier first, to order the
+    /// publication before the check for waiters.
     #[inline]
     pub(super) fn tell_published(&self) {
         self.readers.notify_all();
-        // Relaxed: ordered by the light half in `notify_all`. Where there is one writer, it is not the one who waits.
+        // Relaxed: ordered by the light barrier in `notify_all`. A single writer cannot be waiting while it publishes.
         if !self.slots.is_cursor() && self.may_drop.load(Ordering::Relaxed) && !is_seeded(Bug::RingPublishesSilently) {
             self.writers.notify_all();
         }
@@ -106,21 +110,24 @@ impl<T> Ring<T> {
         self.groups.lock()
     }
 
-    /// A lower bound of what anybody may still read. Exact enough for people; ordered only under the groups' lock.
+    /// Returns a lower bound on the positions that readers may still read. The value can be stale unless the caller
+    /// holds the groups lock.
     pub(super) fn gate(&self) -> u64 {
-        // Acquire: pairs with the Release in `refresh`: what was read below the gate is done with.
+        // Acquire: pairs with the Release in `refresh_gate`, so all reads below the gate have finished.
         self.room.gate.load(Ordering::Acquire)
     }
 
-    // ── Room ──
+    // ── Credit ──
 
-    /// Room for at least `need` values, and at most `ask` or `need`; `None` if there is not that much.
+    /// Grants credit for at least `need` values, and up to `ask` if that is larger. Returns `None` if fewer than `need`
+    /// slots are free.
     pub(super) fn grant(&self, need: u64, ask: u64) -> Option<u64> {
         self.grant_within_gate(need, ask).or_else(|| self.grant_after_refresh(need, ask))
     }
 
     fn grant_within_gate(&self, need: u64, ask: u64) -> Option<u64> {
-        // Acquire, so that the gate is loaded after it: then it is at least what this was granted by.
+        // Acquire: orders the load of the gate after this load, so the gate is at least as high as the one that the
+        // last grant saw.
         let mut granted = self.room.granted.load(Ordering::Acquire);
         loop {
             let room = (self.gate() + self.capacity()).saturating_sub(granted);
@@ -128,8 +135,8 @@ impl<T> Ring<T> {
                 return None;
             }
             let credit = room.min(ask).max(need);
-            // AcqRel: pairs with itself in the next grant; what this one saw of the gate goes on with its credit.
-            // Acquire: as above.
+            // AcqRel: pairs with the same operation in the next grant, which thereby sees the gate that this grant saw.
+            // Acquire on failure: orders the next load of the gate, like the load above.
             let outcome =
                 self.room.granted.compare_exchange_weak(granted, granted + credit, Ordering::AcqRel, Ordering::Acquire);
             match outcome {
@@ -148,58 +155,59 @@ impl<T> Ring<T> {
                 if self.is_closed() {
                     break None;
                 }
-                // Relaxed: a guess at what is needed; the grant itself decides.
+                // Relaxed: this only estimates how far the gate must move. The grant itself checks the exact value.
                 let want = (self.room.granted.load(Ordering::Relaxed) + need).saturating_sub(self.capacity());
                 self.refresh(&mut groups, want, &mut spoils);
                 let credit = self.grant_within_gate(need, ask);
                 if credit.is_some() || self.gate() < want {
                     break credit;
                 }
-                // Other writers were faster; there may be more.
+                // Other writers took the freed slots first. Try to free more.
             }
         };
         let mut panics = FirstPanic::default();
         let is_dropped = panics.run(|| drop_all(spoils)).is_some();
         if !is_dropped {
-            // The panic goes to our caller in place of the credit.
+            // The caller gets the panic instead of the credit, so the credit must be returned here.
             self.give_back(credit.unwrap_or(0));
         }
         panics.resume();
         credit.filter(|_| is_dropped)
     }
 
-    /// Gives credit back that was not used.
+    /// Returns unused credit to the ring and wakes waiting writers.
     pub(super) fn give_back(&self, credit: u64) {
         if credit > 0 {
-            // AcqRel: part of the order of grants.
+            // AcqRel: pairs with the compare-exchange in `grant_within_gate`, so the chain of grants stays ordered.
             self.room.granted.fetch_sub(credit, Ordering::AcqRel);
             self.writers.notify_all();
         }
     }
 
-    /// Moves the gate to `want` or beyond, if the readers allow it, making groups that may miss values miss them.
-    /// What is to be dropped is left in `spoils`, for after the lock.
+    /// Moves the gate to `want` or further, as far as the readers allow. Lossy groups skip values if that is necessary.
+    /// Values that must be dropped are pushed to `removed`, so that the caller can drop them after unlocking.
     fn refresh(&self, groups: &mut Groups, want: u64, spoils: &mut Vec<T>) {
-        // Relaxed: stored under the lock that we hold.
+        // Relaxed: the gate is only stored under the groups lock, which the caller holds.
         let gate = self.room.gate.load(Ordering::Relaxed);
         if gate >= want && self.policy.keeping != Keeping::UntilConsumed {
             return;
         }
         let mut lowest = groups.lowest();
         if gate < want && lowest.is_none_or(|lowest| lowest < want) && !self.is_closed() {
-            // Some values more than are needed, so that this is not done for each value.
+            // Skip more values than needed, so that this slow path does not run for every send.
             let end = want + self.capacity() / DROP_SHARE;
             let visible_end = |from| self.slots.visible_end(&self.tail, from, end);
             match lowest {
                 None => lowest = Some(visible_end(gate)),
-                // In vain, where another holds the gate.
+                // Dropping would not help: a lossless group or a member's mark holds the gate below `want`.
                 Some(_) if groups.lowest_held() < want => {}
                 Some(_) => {
                     groups.drop_oldest(want, visible_end, |position| {
                         if self.policy.keeping == Keeping::UntilTaken {
-                            // SAFETY: the group's head has just passed it by the compare-exchange of the one who
-                            // drops, or a member had left it behind under this lock. So no reader takes it; nor does a
-                            // writer, for the gate has not passed it (C-1, C-5).
+                            // SAFETY: either this thread's compare-exchange has just moved the group's head past the
+                            // position, or a member returned the position under this lock. So no reader takes the
+                            // value. No writer accesses the slot either, because the gate has not passed it (RING-1,
+                            // RING-5).
                             spoils.push(unsafe { self.slots.take(position) });
                         }
                     });
@@ -207,7 +215,7 @@ impl<T> Ring<T> {
                 }
             }
         }
-        // No further than is of use: what lies above the gate can be read by who comes late.
+        // Do not move the gate further than is useful: a group that joins later can still read values above it.
         let enough = match self.policy.keeping {
             Keeping::UntilOverwritten => want.max(gate + (self.capacity() / GATE_SHARE).max(1)),
             Keeping::UntilConsumed | Keeping::UntilTaken => u64::MAX,
@@ -217,48 +225,51 @@ impl<T> Ring<T> {
             return;
         }
         if self.policy.keeping == Keeping::UntilConsumed {
-            // SAFETY: every group has read them (C-5), and no writer has the places before the gate is stored (C-1).
+            // SAFETY: every group has read these values (RING-5), and no writer can claim their slots until the new
+            // gate is stored (RING-1).
             spoils.extend((gate..moved_to).map(|position| unsafe { self.slots.take(position) }));
         }
-        // Release: pairs with the Acquire in `gate`: what was read and taken below is done with.
+        // Release: pairs with the Acquire in `gate`, so all reads and takes below the gate precede the slots' reuse.
         self.room.gate.store(moved_to, Ordering::Release);
     }
 
-    /// Drops what every group has read, where values are kept until then.
+    /// Drops the values that every group has read. Used with `DropPolicy::UntilConsumed`.
     pub(super) fn reclaim(&self) {
         let mut spoils = Vec::new();
         self.refresh(&mut self.groups(), 0, &mut spoils);
         drop_all(spoils);
     }
 
-    // ── Places ──
+    // ── Slots ──
 
-    /// Whether the place of this position holds a value of a lap ago that is to be dropped.
+    /// Returns whether the slot of `position` still holds a value from the previous lap that the writer must drop.
     #[inline]
     pub(super) fn overwrites(&self, position: u64) -> bool {
         std::mem::needs_drop::<T>() && position >= self.capacity() && self.policy.keeping == Keeping::UntilOverwritten
     }
 
-    /// Puts the value of `position` in, and takes out what it overwrites, if that is to be dropped.
+    /// Writes the value of `position`. Returns the overwritten value if it needs to be dropped.
     ///
     /// # Safety
-    /// The caller has claimed `position`, or is the one writer and comes to it, and has not published it.
+    /// The caller must have claimed `position`, or be the single writer with `position` as its next position, and must
+    /// not have published it.
     #[inline(always)]
     pub(super) unsafe fn replace(&self, position: u64, value: T) -> Option<T> {
         let old = if self.overwrites(position) {
-            // SAFETY: a lap ago the place was filled, it was not emptied since, and it is the caller's now (C-1, C-2).
+            // SAFETY: the slot was filled one lap ago and has not been emptied since. The caller now has exclusive
+            // access to it (RING-1, RING-2).
             Some(unsafe { self.slots.take(position) })
         } else {
             None
         };
-        // SAFETY: the caller's (C-2), and empty.
+        // SAFETY: the caller has exclusive access (RING-2), and the slot holds nothing that needs dropping.
         unsafe { self.slots.write(position, value) };
         old
     }
 
-    // ── The end ──
+    // ── Closing ──
 
-    /// Ends the ring: what is in it can be read, nothing more gets in.
+    /// Closes the ring. Readers can still read the values in it, but writers cannot add any.
     pub(crate) fn close(&self) {
         let is_first = self.find_end(&self.groups());
         if is_first {
@@ -266,14 +277,16 @@ impl<T> Ring<T> {
         }
     }
 
-    /// Settles where the ring ends; whether it was open before. For [`tell_closed`](Self::tell_closed) after the lock.
+    /// Fixes the position at which the ring ends, and returns whether the ring was open. If it was, the caller must
+    /// call [`notify_closed`](Self::notify_closed) after releasing the groups lock.
     pub(super) fn find_end(&self, _locked: &Groups) -> bool {
         if self.is_closed() {
             return false;
         }
-        // Relaxed: ordered by the heavy half below, which pairs with the light halves in `Writer` and `Run`. A
-        // writer that published before it is below the tail that we load, and so is all that a reader saw before
-        // it; who publishes or looks later sees that the ring is closing, and waits for the lock.
+        // A value that was published before the heavy barrier is below the tail that is loaded next, and so is every
+        // value that a reader saw before the barrier. A thread that publishes or reads later sees that the ring is
+        // closing, and waits for the groups lock to learn the end.
+        // Relaxed: ordered by the heavy barrier below, which pairs with the light barriers in `Writer` and `Run`.
         self.closed_at.store(CLOSING, Ordering::Relaxed);
         if !is_seeded(Bug::RingClosesUnfenced) {
             self.barrier.heavy();
@@ -288,68 +301,71 @@ impl<T> Ring<T> {
         self.writers.notify_all();
     }
 
-    /// Whether it is closed, or about to be.
+    /// Returns whether the ring is closed or is being closed.
     #[inline]
     pub(crate) fn is_closed(&self) -> bool {
-        // Acquire: pairs with the Release in `close`.
+        // Acquire: pairs with the Release in `close_locked`.
         self.closed_at.load(Ordering::Acquire) != OPEN
     }
 
-    /// Where it was closed, if it was. Asked after something was seen or published, and a light half in between.
+    /// Returns the position at which the ring was closed, or `None` if it is open. After publishing or seeing a value,
+    /// the caller must run a light barrier before calling this.
     #[inline]
     pub(super) fn end(&self) -> Option<u64> {
-        // Relaxed: ordered by the light half before; the slow path takes the lock.
+        // Relaxed: ordered by the caller's light barrier. The slow path takes the groups lock if it needs to.
         if self.closed_at.load(Ordering::Relaxed) == OPEN { None } else { Some(self.settled_end()) }
     }
 
     #[cold]
     fn settled_end(&self) -> u64 {
-        // Relaxed, for both: settled once the lock is ours, and the lock orders it.
+        // Relaxed (both): the closing thread stores the final position before it releases the groups lock, so the lock
+        // orders the second load.
         match self.closed_at.load(Ordering::Relaxed) {
             CLOSING => {
                 let _settled = self.groups();
-                self.closed_at.load(Ordering::Relaxed) // Relaxed: as above.
+                self.closed_at.load(Ordering::Relaxed) // Relaxed: ordered by the lock.
             }
             end => end,
         }
     }
 
-    // ── For people ──
+    // ── Metrics ──
 
-    /// Values sent so far.
+    /// Returns the number of values sent so far.
     pub(crate) fn sent(&self) -> u64 {
-        // Relaxed, twice: for people. A claim that came too late for a closed ring is not counted.
+        // Relaxed (both): no slot is accessed based on this. Claims past the end of a closed ring are not counted.
         self.tail.load(Ordering::Relaxed).min(self.closed_at.load(Ordering::Relaxed))
     }
 
-    /// Values that some group has not read, or that are kept although nobody reads.
+    /// Returns the number of values that the slowest group has not read. Without a group, returns the number of
+    /// retained values.
     pub(crate) fn depth(&self) -> u64 {
         let lowest = self.groups().lowest();
         self.sent().saturating_sub(lowest.unwrap_or_else(|| self.gate()))
     }
 
-    /// How long writers have waited for room, all together.
+    /// Returns the total time that writers have waited for a free slot.
     pub(crate) fn blocked(&self) -> Duration {
         Duration::from_nanos(self.blocked_ns.value())
     }
 
-    /// How each group stands.
+    /// Returns the metrics of each group.
     pub(crate) fn group_states(&self) -> Vec<GroupState> {
         self.groups().states(self.sent())
     }
 
-    /// Live writers.
+    /// Returns the number of writers that currently exist.
     pub(crate) fn writer_count(&self) -> usize {
         self.groups().writers
     }
 }
 
-/// Values that are dropped at a time from a group that holds a full ring back: this share of the ring.
+/// A lossy group that blocks a full ring loses an extra `capacity / DROP_DIVISOR` values at a time.
 const DROP_SHARE: u64 = 16;
-/// The gate moves by this share of the ring at a time, so that the rest can be read by who comes late.
+/// The gate advances in steps of `capacity / GATE_DIVISOR`, so that a group that joins later can still read the rest.
 const GATE_SHARE: u64 = 4;
 
-/// Drops each, also past one whose drop panics.
+/// Drops every value, even if a destructor panics, and then resumes the first panic.
 pub(super) fn drop_all<T>(values: impl IntoIterator<Item = T>) {
     let mut panics = FirstPanic::default();
     for value in values {
@@ -363,11 +379,11 @@ impl<T> Drop for Ring<T> {
         if !std::mem::needs_drop::<T>() {
             return;
         }
-        // Relaxed, thrice: `&mut self` says that nobody else is here.
+        // Relaxed (all three loads): `&mut self` guarantees exclusive access.
         let load = |position: &AtomicU64| position.load(Ordering::Relaxed);
         let (tail, gate) = (load(&self.tail), load(&self.room.gate));
         let end = tail.min(load(&self.closed_at));
-        // Claims that came too late for a closed ring have emptied the places of what lay a lap before them.
+        // Claims past the end of a closed ring have already emptied the slots of the values one lap before them.
         let start = match self.policy.keeping {
             Keeping::UntilOverwritten => tail.saturating_sub(self.capacity()),
             Keeping::UntilConsumed => gate,
@@ -379,8 +395,8 @@ impl<T> Drop for Ring<T> {
         };
         let mut panics = FirstPanic::default();
         for position in (start..end).chain(untaken.into_iter().flatten()) {
-            // SAFETY: nobody else is here. What lies in these positions was published (no writer is left in between),
-            // and neither overwritten, nor dropped with the gate, nor taken, as the ranges above say.
+            // SAFETY: `&mut self` gives exclusive access. No writer is left, so every claimed position was published.
+            // The ranges above exclude values that were overwritten, dropped when the gate moved, or taken by a reader.
             let value = unsafe { self.slots.take(position) };
             panics.run(|| drop(value));
         }

@@ -1,30 +1,30 @@
-//! The memory of a multicast ring: a place for each of the last `capacity` values, and how a place is made visible.
+//! Storage of a multicast ring: one slot for each of the last `capacity` values, and the flags that publish them.
 
 use std::mem::MaybeUninit;
 
 use crate::platform::sync::{AtomicU8, AtomicU64, Ordering, UnsafeCell};
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 
-/// How readers learn that a value is there.
+/// The memory layout of a ring, which determines how readers detect published values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Layout {
-    /// One writer, dense values: everything below the tail is visible.
+    /// A single writer and a dense array of values. Every position below the tail is published.
     Cursor,
-    /// Several writers, dense values, a byte for each in a row of its own.
+    /// Multiple writers, a dense array of values, and a separate array with one flag byte per slot.
     Flags,
-    /// Several writers, the byte beside its value: both travel in one cache line.
+    /// Multiple writers, with each flag byte next to its value, so that both can be in the same cache line.
     Stamped,
 }
 
-/// Places for positions counted from 0 and never reused; position `p` lives in place `p % capacity`.
+/// The slots of a ring. Positions count up from 0 and are never reused. Position `p` is stored in slot `p % capacity`.
 ///
-/// A place's mark is a byte that equals [`Slots::lap`] of `p` once the value of `p` is there. The laps around it have
-/// other bytes, and nobody reads 256 laps behind, since nobody is more than one behind.
+/// A slot's flag equals [`Slots::lap`] of `p` once the value of `p` is published. Adjacent laps have different flags.
+/// The byte repeats after 256 laps, which is harmless because no reader is more than one lap behind.
 pub(super) struct Slots<T> {
     cells: Cells<T>,
-    /// `capacity - 1`.
+    /// The mask that maps a position to a slot index: `capacity - 1`.
     mask: u64,
-    /// `log2(capacity)`.
+    /// The shift that maps a position to its lap: `log2(capacity)`.
     shift: u32,
 }
 
@@ -42,7 +42,7 @@ struct Stamped<T> {
 }
 
 impl<T> Slots<T> {
-    /// `None` if there is not so much memory.
+    /// Allocates the slots. Returns `None` if the allocation fails.
     ///
     /// # Panics
     /// If `capacity` is not a power of two of at least 2.
@@ -63,7 +63,7 @@ impl<T> Slots<T> {
         self.mask + 1
     }
 
-    /// Whether one writer's tail is all that makes values visible.
+    /// Returns whether the ring has a single writer, which publishes values just by advancing the tail.
     #[inline]
     pub(super) fn is_cursor(&self) -> bool {
         matches!(self.cells, Cells::Cursor(_))
@@ -71,7 +71,7 @@ impl<T> Slots<T> {
 
     #[inline]
     fn index(&self, position: u64) -> usize {
-        // Cannot lose: less than the length of a slice.
+        // The cast cannot truncate: the index is less than a slice's length.
         (position & self.mask) as usize
     }
 
@@ -79,25 +79,26 @@ impl<T> Slots<T> {
     fn place(&self, position: u64) -> &Place<T> {
         let index = self.index(position);
         match &self.cells {
-            // SAFETY: an index under the mask is less than the capacity, which is the length of every slice here.
+            // SAFETY: a masked index is less than the capacity, which is the length of every slice in `cells`.
             Cells::Cursor(values) | Cells::Flags { values, .. } => unsafe { values.get_unchecked(index) },
-            // SAFETY: as above.
+            // SAFETY: a masked index is less than the capacity, which is the length of this slice.
             Cells::Stamped(cells) => unsafe { &cells.get_unchecked(index).value },
         }
     }
 
-    /// The mark's byte for a value of `position`: never the one of the lap before, or of a place not yet used.
+    /// Returns the flag value that publishes `position`. It differs from the previous lap's flag, and in the first lap
+    /// from the initial 0.
     #[inline]
     fn lap(&self, position: u64) -> u8 {
-        // Meant to lose: laps are told apart from their neighbours only.
+        // Truncation is intended: a lap only needs to differ from its neighbours.
         ((position >> self.shift) as u8).wrapping_add(1)
     }
 
-    /// Makes the values of the positions from `start` to `end` visible. Where the tail does that, nothing is left to
-    /// do.
+    /// Publishes the positions `start..end` by setting their flags. Does nothing in a single-writer ring, which has no
+    /// flags.
     #[inline]
     pub(super) fn publish(&self, start: u64, end: u64) {
-        // Release: pairs with the Acquire in `is_visible`, by which readers see the value. Relaxed: a seeded bug.
+        // Release: pairs with the Acquire in `visible_end`, so readers see the value. Relaxed is a seeded bug.
         let hand_over = if is_seeded(Bug::RingPublishesRelaxed) { Ordering::Relaxed } else { Ordering::Release };
         match &self.cells {
             Cells::Cursor(_) => {}
@@ -114,14 +115,15 @@ impl<T> Slots<T> {
         }
     }
 
-    /// The end of the unbroken run of visible values from `from` on, looked for no further than `limit`.
+    /// Returns the end of the contiguous range of published positions that starts at `from`, scanning no further than
+    /// `limit`.
     ///
-    /// `from` is not below the positions that writers may now be overwriting.
+    /// `from` must not be so old that writers may be overwriting its slot.
     #[inline]
     pub(super) fn visible_end(&self, tail: &AtomicU64, from: u64, limit: u64) -> u64 {
         match &self.cells {
             Cells::Cursor(_) => {
-                // Acquire: pairs with the Release in `Ring::publish`, by which we see the values below the tail.
+                // Acquire: pairs with the Release in `Ring::move_tail`, so the caller sees the values below the tail.
                 tail.load(Ordering::Acquire).min(limit).max(from)
             }
             Cells::Flags { marks, .. } => {
@@ -143,44 +145,49 @@ impl<T> Slots<T> {
         }
     }
 
-    /// Puts the value of `position` into its empty place.
+    /// Writes the value of `position` into its slot.
     ///
     /// # Safety
-    /// The caller has claimed `position` and not yet published it; the place is empty, or holds what needs no drop.
+    /// The caller must have claimed `position` and not yet published it. The slot must be empty or hold a value that
+    /// needs no drop.
     #[inline]
     pub(super) unsafe fn write(&self, position: u64, value: T) {
         self.place(position).with_mut(|place| {
-            // SAFETY: the claim makes the place ours alone (C-2); empty as the caller says, so nothing is leaked.
+            // SAFETY: the claim gives this thread exclusive access (RING-2). The caller guarantees that the slot holds
+            // nothing that needs dropping, so nothing leaks.
             unsafe { place.cast::<T>().write(value) };
         });
     }
 
-    /// Takes the value of `position` out and leaves the place empty.
+    /// Moves the value of `position` out and leaves its slot empty.
     ///
     /// # Safety
-    /// The place holds the value of `position`, and nobody else touches it meanwhile or takes it again.
+    /// The slot must hold the value of `position`. No other thread may access the slot during the call, and the value
+    /// must not be taken again.
     #[inline]
     pub(super) unsafe fn take(&self, position: u64) -> T {
         self.place(position).with_mut(|place| {
-            // SAFETY: it is there, and ours alone, as the caller says.
+            // SAFETY: the caller guarantees that the value is initialized and that this thread has exclusive access.
             unsafe { place.cast::<T>().read() }
         })
     }
 
-    /// Lends the value of `position`.
+    /// Calls `f` with a reference to the value of `position`.
     ///
     /// # Safety
-    /// The value of `position` is visible to the caller, who holds the gate at or below `position` until `f` ends.
+    /// The caller must have seen that `position` is published, and must keep the gate at or below `position` until `f`
+    /// returns.
     #[inline]
     pub(super) unsafe fn read<R>(&self, position: u64, f: impl FnOnce(&T) -> R) -> R {
         self.place(position).with(|place| {
-            // SAFETY: published (C-3), and not overwritten while the gate is held (C-1).
+            // SAFETY: the value is published (RING-3), and no writer overwrites it while the gate is held back
+            // (RING-1).
             f(unsafe { &*place.cast::<T>() })
         })
     }
 }
 
-/// `count` of them in memory; `None` if there is not so much.
+/// Allocates a slice of `count` elements built by `make`. Returns `None` if the allocation fails.
 fn row<P>(count: usize, make: impl FnMut() -> P) -> Option<Box<[P]>> {
     let mut row = Vec::new();
     row.try_reserve_exact(count).ok()?;
@@ -189,14 +196,14 @@ fn row<P>(count: usize, make: impl FnMut() -> P) -> Option<Box<[P]>> {
 }
 
 impl<T: Copy> Slots<T> {
-    /// Puts copies of `values` into the places from `start` on.
+    /// Copies `values` into the slots of the positions from `start` on.
     ///
     /// # Safety
-    /// As for [`Slots::write`], for each of them.
+    /// The requirements of [`Slots::write`] must hold for each of these positions.
     #[inline]
     pub(super) unsafe fn write_copies(&self, start: u64, values: &[T]) {
         for (position, value) in (start..).zip(values) {
-            // SAFETY: as the caller says.
+            // SAFETY: the caller guarantees the requirements of `write` for each position.
             unsafe { self.write(position, *value) };
         }
     }

@@ -1,4 +1,4 @@
-//! A writer: takes credit, claims within it, fills, publishes, wakes.
+//! The write path of a ring: take credit, claim positions, fill the slots, publish them, and wake the readers.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,21 +13,21 @@ use crate::ring::multicast::ring::{Ring, drop_all};
 use crate::ring::notify::{Patience, Waiting};
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 
-/// One of the ring's writers.
+/// A handle that writes values to a ring.
 pub(crate) struct Writer<T> {
     ring: Arc<Ring<T>>,
-    /// Values that it may claim places for.
+    /// Number of positions that this writer may claim without requesting more credit.
     credit: u64,
-    /// The next position, where there is one writer.
+    /// The next position to write. Only used in a single-writer ring.
     next: u64,
-    /// How much credit it takes at a time.
+    /// The amount of credit that this writer requests at a time.
     share: u64,
     patience: Patience,
-    /// Overwritten values on their way out.
+    /// Overwritten values, which are dropped after the batch that replaced them is published.
     old: Vec<T>,
 }
 
-/// Why a value was not taken.
+/// The reason why a ring rejected a value or a new writer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Refusal {
     Full,
@@ -38,7 +38,8 @@ impl<T> Ring<T> {
     /// Adds a writer.
     ///
     /// # Errors
-    /// [`Refusal::Full`] if the ring has its one, [`Refusal::Closed`].
+    /// [`PushError::Full`] if a single-writer ring already has a writer, or [`PushError::Closed`] if the ring is
+    /// closed.
     pub(crate) fn writer(self: &Arc<Self>, strategy: WaitStrategy) -> Result<Writer<T>, Refusal> {
         let writers = {
             let mut groups = self.groups();
@@ -51,50 +52,51 @@ impl<T> Ring<T> {
             groups.writers += 1;
             groups.writers as u64
         };
-        // Acquire: pairs with the Release of the writer before us, who has left.
+        // Acquire: pairs with the Release of the previous writer's last publication.
         let next = self.tail.load(Ordering::Acquire);
         let share = self.share(writers);
         let (ring, patience) = (Arc::clone(self), Patience::new(strategy));
         Ok(Writer { ring, credit: 0, next, share, patience, old: Vec::new() })
     }
 
-    /// How much credit a writer takes at a time: much, for each time costs; little, for what it does not use, others
-    /// cannot have. All idle credit together stays well below the ring.
+    /// Returns how much credit a new writer requests at a time. Larger batches amortize the cost of a grant, but other
+    /// writers cannot use idle credit. The result keeps the total idle credit well below the ring's capacity.
     fn share(&self, writers: u64) -> u64 {
         if self.slots.is_cursor() {
             return self.capacity();
         }
         match self.policy.on_full {
-            OnFull::Reject => 1, // so that "full" is exact
+            OnFull::Reject => 1, // No idle credit, so "full" is exact.
             OnFull::Block | OnFull::DropOldest => (self.capacity() / CREDIT_SHARE / writers).clamp(1, CREDIT_MAX),
         }
     }
 }
 
-/// The part of a ring that writers may hold as idle credit, roughly.
+/// Writers hold roughly `capacity / CREDIT_DIVISOR` of idle credit in total.
 const CREDIT_SHARE: u64 = 16;
 const CREDIT_MAX: u64 = 64;
 
 impl<T> Writer<T> {
-    /// Whether a value can be put in at once.
+    /// Returns whether this writer has credit to put a value immediately.
     #[inline(always)]
     pub(crate) fn has_credit(&self) -> bool {
         self.credit > 0
     }
 
-    /// Sees to it that there is credit, without waiting.
+    /// Makes sure that this writer has credit for one value, without blocking.
     #[inline]
     pub(crate) fn try_reserve(&mut self) -> Result<(), Refusal> {
         if self.credit > 0 { Ok(()) } else { self.take_credit(1, 1) }
     }
 
-    /// Sees to it that there is credit, and waits for it until the deadline.
+    /// Makes sure that this writer has credit for one value, blocking until `deadline` if the ring is full.
     #[inline]
     pub(crate) fn reserve(&mut self, deadline: Deadline) -> Result<(), Refusal> {
         if self.credit > 0 { Ok(()) } else { self.reserve_slowly(1, deadline) }
     }
 
-    /// As [`reserve`](Self::reserve), for tasks, and for up to `ask` values.
+    /// Waits asynchronously until this writer has credit. If it has none, it requests credit for `ask` values and
+    /// accepts less.
     pub(crate) async fn reserve_async(&mut self, ask: u64) -> Result<(), Refusal> {
         if self.credit > 0 {
             return Ok(());
@@ -111,7 +113,8 @@ impl<T> Writer<T> {
         .await
     }
 
-    /// Gives credit back that was taken for a value which did not come, unless the writer takes some ahead anyway.
+    /// Returns credit that was reserved for a value that was never sent. A writer that takes credit in batches keeps
+    /// it.
     #[inline]
     pub(crate) fn give_back_lone_credit(&mut self) {
         if self.share == 1 && self.credit > 0 {
@@ -119,7 +122,7 @@ impl<T> Writer<T> {
         }
     }
 
-    /// Takes credit for at least `need` values, for as many as `ask` where it is there.
+    /// Takes credit for at least `need` values, and for `ask` or a whole credit batch if that much is available.
     fn take_credit(&mut self, need: u64, ask: u64) -> Result<(), Refusal> {
         let ask = ask.max(self.share);
         match self.ring.grant(need, ask) {
@@ -132,7 +135,7 @@ impl<T> Writer<T> {
         }
     }
 
-    /// The same, as an answer to whether the waiting is over.
+    /// Tries to take credit, as the condition of a wait loop. Returns `None` if the ring is full.
     fn settle_credit(&mut self, need: u64, ask: u64) -> Option<Result<(), Refusal>> {
         match self.take_credit(need, ask) {
             Err(Refusal::Full) => None,
@@ -149,8 +152,9 @@ impl<T> Writer<T> {
         let ring = Arc::clone(&self.ring);
         let _blocked = Blocked { ns: &ring.blocked_ns, since: Stopwatch::start() };
         let mut patience = self.patience.clone();
-        // At first it waits for room for some, so that it does not come back for each value that a reader frees.
-        // Not any more once it may fall asleep: it would sleep with room for one, and the readers might wait for that.
+        // First spin for several free slots, so that the writer does not return here for every slot that a reader
+        // frees. Accept a single slot before parking. Otherwise the writer could sleep although a slot is free, while
+        // the readers wait for its next value.
         let some = ask.max(self.share).min(ring.capacity() / SOME_SHARE).max(1);
         let settled = (0..if some > 1 { SOME_QUESTIONS } else { 0 })
             .find_map(|_| {
@@ -164,16 +168,17 @@ impl<T> Writer<T> {
         settled.unwrap_or(Err(Refusal::Full))
     }
 
-    /// Puts a value in, for which there is credit.
+    /// Writes and publishes a value, spending one credit.
     ///
     /// # Errors
-    /// The value comes back if the ring was closed before it was in.
+    /// Returns the value if the ring was closed before the value was published.
     ///
     /// # Panics
-    /// If there is no credit; and if the drop of the value it overwrites panics, which has then no part in this.
-    #[inline(always)] // a few instructions in the usual case, and each counts
+    /// If the writer has no credit. Also propagates a panic from the destructor of the overwritten value, which does
+    /// not affect the new value.
+    #[inline(always)] // The fast path is only a few instructions, so a call would be significant.
     pub(crate) fn put(&mut self, value: T) -> Result<(), T> {
-        assert!(self.credit > 0, "a value is put in without credit");
+        assert!(self.credit > 0, "`put` was called without credit; call `reserve` first");
         self.credit -= 1;
         let (position, old) =
             if self.ring.slots.is_cursor() { self.fill_next(value) } else { self.fill_claimed(value) };
@@ -181,67 +186,73 @@ impl<T> Writer<T> {
             && position >= end
             && !is_seeded(Bug::RingKeepsLateValues)
         {
-            // SAFETY: no reader looks beyond the end of a closed ring (C-6), and the place is still ours: no writer
-            // has credit for a position a whole lap beyond it.
+            // SAFETY: readers never read past the end of a closed ring (RING-6). This writer still has exclusive access
+            // to the slot, because no writer has credit for the position one lap later.
             return Err(unsafe { self.ring.slots.take(position) });
         }
         drop(old);
         Ok(())
     }
 
-    /// Puts a value in where there is one writer: its position, and the value it overwrites.
+    /// Writes and publishes a value in a single-writer ring. Returns its position and the overwritten value to drop, if
+    /// any.
     #[inline(always)]
     fn fill_next(&mut self, value: T) -> (u64, Option<T>) {
         let (ring, position) = (&*self.ring, self.next);
         self.next = position + 1;
-        // SAFETY: the one writer's next position (C-2).
+        // SAFETY: this is the only writer, and `position` is its next position (RING-2).
         let old = unsafe { ring.replace(position, value) };
         ring.move_tail(position + 1);
         ring.readers.notify_all();
         (position, old)
     }
 
-    /// The same where there are several.
+    /// Claims a position in a multi-writer ring and publishes a value there. Returns the position and the overwritten
+    /// value to drop, if any.
     #[inline]
     fn fill_claimed(&mut self, value: T) -> (u64, Option<T>) {
         let ring = &*self.ring;
-        // AcqRel: pairs with itself in other writers: what they saw of the gate when they took their credit, we see,
-        // too (the last paragraph of the module's head).
+        // AcqRel: pairs with the other writers' claims, so this writer sees the gate that they saw when they took their
+        // credit. The parent module explains why a claim can rely on another writer's credit.
         let position = ring.tail.fetch_add(1, Ordering::AcqRel);
-        // SAFETY: claimed just now (C-2).
+        // SAFETY: this writer has just claimed `position` (RING-2).
         let old = unsafe { ring.replace(position, value) };
         ring.slots.publish(position, position + 1);
         ring.tell_published();
         (position, old)
     }
 
-    /// Puts as many values in as there is credit for, and leaves the rest. How many went in.
+    /// Writes as many values as this writer has credit for, and returns their number. The rest stay in `values`.
     ///
     /// # Errors
-    /// [`Refusal::Closed`], and all that is not in is still there.
+    /// [`PushError::Closed`] if the ring is closed. All unsent values are still in `values`.
     fn put_some(&mut self, values: &mut impl Source<T>) -> Result<usize, Refusal> {
         let count = self.credit.min(values.len() as u64);
-        // Before the claim, and enough: nothing is allocated behind it. Cannot lose: so many lie in memory.
+        // Reserve before claiming, so that nothing allocates between the claim and the publication. The cast cannot
+        // truncate: that many values are in memory.
         self.old.reserve(if self.ring.overwrites(u64::MAX) { count as usize } else { 0 });
         let (start, end) = self.claim(count);
-        // SAFETY: claimed just now, or the one writer's next (C-2); so many are left.
+        // SAFETY: this writer has just claimed the positions, or they are the single writer's next ones (RING-2).
+        // `count` is at most the number of remaining values.
         unsafe { values.fill(&self.ring, start..end, &mut self.old) };
         let late = self.publish(start, end);
         let is_closed = !late.is_empty();
-        // Cannot lose: as above.
+        // The cast cannot truncate: the difference is at most `count`.
         let sent = (late.start - start) as usize;
         if is_closed {
-            // SAFETY: as in `put`: beyond the end of a closed ring, and still ours.
+            // SAFETY: `late` is past the end of a closed ring, where readers never read (RING-6). No writer has credit
+            // for the positions one lap later.
             unsafe { values.take_back(&self.ring, late) };
         }
         drop_all(self.old.drain(..));
         if is_closed { Err(Refusal::Closed) } else { Ok(sent) }
     }
 
-    /// Puts all values in, as far as they go without waiting; how many went in.
+    /// Writes as many values as fit without blocking, and returns their number.
     ///
     /// # Errors
-    /// [`Refusal::Full`] if none went in; [`Refusal::Closed`], and what is not in is still there.
+    /// [`PushError::Full`] if no value fit, or [`PushError::Closed`] if the ring is closed. All unsent values are still
+    /// in `values`.
     pub(crate) fn try_put_all(&mut self, values: &mut impl Source<T>) -> Result<usize, Refusal> {
         let mut sent = 0;
         while values.len() > 0 {
@@ -257,10 +268,11 @@ impl<T> Writer<T> {
         Ok(sent)
     }
 
-    /// Puts all values in, waiting for room.
+    /// Writes all values, blocking while the ring is full.
     ///
     /// # Errors
-    /// Why it ended early; what is not in is still there.
+    /// [`PushError::Full`] if the deadline passes, or [`PushError::Closed`] if the ring is closed. All unsent values
+    /// are still in `values`.
     pub(crate) fn put_all(&mut self, values: &mut impl Source<T>, deadline: Deadline) -> Result<(), Refusal> {
         while values.len() > 0 {
             if self.credit == 0 {
@@ -271,8 +283,8 @@ impl<T> Writer<T> {
         Ok(())
     }
 
-    /// As [`put_all`](Self::put_all), for tasks. Between two polls nothing is on its way: what is in is in, the rest is
-    /// in `values`.
+    /// Writes all values, waiting asynchronously while the ring is full. This is cancel-safe: at every await point,
+    /// each value is either published or still in `values`.
     pub(crate) async fn put_all_async(&mut self, values: &mut impl Source<T>) -> Result<(), Refusal> {
         while values.len() > 0 {
             self.reserve_async(values.len() as u64).await?;
@@ -281,21 +293,22 @@ impl<T> Writer<T> {
         Ok(())
     }
 
-    /// Claims `count` positions, for which there is credit.
+    /// Claims `count` positions and returns their start and end. The writer must have enough credit.
     #[inline]
     fn claim(&mut self, count: u64) -> (u64, u64) {
         self.credit -= count;
         let start = if self.ring.slots.is_cursor() {
             self.next
         } else {
-            // AcqRel: as in `fill_claimed`.
+            // AcqRel: pairs with the other writers' claims, as explained in `fill_claimed`.
             self.ring.tail.fetch_add(count, Ordering::AcqRel)
         };
         self.next = start + count;
         (start, start + count)
     }
 
-    /// Makes claimed and filled positions visible, and says which of them came too late for a closed ring.
+    /// Publishes the filled positions `start..end`. Returns the part of them that is past the end of a closed ring,
+    /// which is usually empty.
     #[inline]
     fn publish(&self, start: u64, end: u64) -> std::ops::Range<u64> {
         self.ring.publish(start, end);
@@ -307,16 +320,17 @@ impl<T> Writer<T> {
     }
 }
 
-/// A waiting writer waits for this share of the ring at first, or for what it asks for.
+/// A blocked writer first spins for `capacity / PREFERRED_DIVISOR` free slots, or for the number that it wants if that
+/// is smaller.
 const SOME_SHARE: u64 = 8;
-/// So many times it asks for that.
+/// Number of attempts to get the preferred amount of credit before a writer accepts a single slot.
 const SOME_QUESTIONS: u32 = if IS_MODEL { 1 } else { 24 };
 
 impl<T> Ring<T> {
-    /// Makes everything below `end` visible, where there is one writer.
+    /// Publishes all positions below `end` in a single-writer ring.
     #[inline(always)]
     fn move_tail(&self, end: u64) {
-        // Release: pairs with the Acquire in `Slots::visible_end`. Relaxed: a seeded bug.
+        // Release: pairs with the Acquire in `Slots::visible_end`. Relaxed is a seeded bug.
         let hand_over = if is_seeded(Bug::RingPublishesRelaxed) { Ordering::Relaxed } else { Ordering::Release };
         self.tail.store(end, hand_over);
     }
@@ -327,7 +341,7 @@ impl<T> Ring<T> {
     }
 }
 
-/// Counts how long a writer has waited, however the waiting ends.
+/// A guard that adds a writer's waiting time to a counter when dropped, so cancelled waits are counted too.
 struct Blocked<'a> {
     ns: &'a Counter,
     since: Stopwatch,
@@ -346,7 +360,7 @@ impl<T> Drop for Writer<T> {
             let mut groups = self.ring.groups();
             groups.writers -= 1;
             let closes = groups.writers == 0 && self.ring.policy.closes_after_writers;
-            // Under the lock that a new writer would take.
+            // Close under the groups lock, so that a new writer cannot be added in between.
             closes && self.ring.find_end(&groups)
         };
         if closes {

@@ -1,11 +1,12 @@
-//! Every order in which two or three threads can meet in these mechanisms, up to a bound on preemptions.
+//! Loom models that explore every interleaving of two or three threads, up to a bound on preemptions.
 //!
-//! `.ci/with-cfg loom cargo test --release --manifest-path tests/ring/Cargo.toml ring::` runs them.
-//! A model explores up to three preemptions an execution; `LOOM_MAX_PREEMPTIONS=n` sets another bound.
+//! Run them with `.ci/with-cfg loom cargo test --release --manifest-path tests/ring/Cargo.toml ring::`. By default a
+//! model explores up to three preemptions per execution. `LOOM_MAX_PREEMPTIONS=n` sets another bound.
 //!
-//! Three things keep a model honest: it asserts how many
-//! executions it explored at least, since loom can silently explore a single one; it has a twin for each bug that
-//! someone could make in it, which must fail; and the main thread only spawns, joins and then looks.
+//! Three rules keep the models meaningful:
+//! - Each model asserts a minimum number of executions, because loom can silently explore just one.
+//! - Each plausible bug is seeded in a mutant of a model, and the mutant must fail.
+//! - The main thread only spawns threads, joins them, and then checks the result.
 
 use std::process::Command;
 use std::sync::Arc as StdArc;
@@ -26,13 +27,13 @@ use crate::ring::seeded_bugs::{Bug, plant};
 
 const PREEMPTIONS: usize = 3;
 
-/// Explores the model and asserts that there were at least `floor` executions to explore.
+/// Explores `model` and asserts that loom ran at least `floor` executions.
 pub(in crate::ring) fn explore(name: &str, floor: usize, model: fn()) {
     explore_within(PREEMPTIONS, name, floor, model);
 }
 
-/// The same with a bound of its own, for models that three would make too large.
-#[allow(clippy::print_stderr, reason = "the figure is what a reader of the run wants to see")]
+/// Explores `model` like `explore`, but with the given bound on preemptions, for models that the default does not suit.
+#[allow(clippy::print_stderr, reason = "the execution count belongs in the test output")]
 pub(in crate::ring) fn explore_within(preemptions: usize, name: &str, floor: usize, model: fn()) {
     let executions = StdArc::new(StdAtomicUsize::new(0));
     let counter = StdArc::clone(&executions);
@@ -44,17 +45,17 @@ pub(in crate::ring) fn explore_within(preemptions: usize, name: &str, floor: usi
     });
     let executions = executions.load(Ordering::Relaxed);
     eprintln!("{name}: {executions} executions");
-    assert!(executions >= floor, "{name} explored {executions} executions, fewer than {floor}: the model is void");
+    assert!(executions >= floor, "{name} explored {executions} executions, but needs at least {floor} to be meaningful");
 }
 
-/// Asserts that `seen` holds what each thread put in, once, and in that thread's order. Items are `thread * 10 + n`.
+/// Asserts that `seen` contains each expected item once, in the order of its thread. Items are `thread * 10 + n`.
 pub(in crate::ring) fn assert_once_and_in_order(seen: &[u32], expected: &[u32]) {
     let mut sorted = seen.to_vec();
     sorted.sort_unstable();
     assert_eq!(sorted, expected, "every item once: {seen:?}");
     for thread in 0..3 {
         let own: Vec<u32> = seen.iter().copied().filter(|item| item / 10 == thread).collect();
-        assert!(own.is_sorted(), "thread {thread} was overtaken by itself: {seen:?}");
+        assert!(own.is_sorted(), "items of thread {thread} are out of order: {seen:?}");
     }
 }
 
@@ -77,20 +78,20 @@ fn two_producers_and_a_consumer() {
     while let Some(value) = drain.pop() {
         popped.push(value);
     }
-    assert!(queue.is_empty() && pushed.len() >= 2, "two of {pushed:?} had room from the beginning");
+    assert!(queue.is_empty() && pushed.len() >= 2, "expected an empty queue and at least two pushes: {pushed:?}");
     pushed.sort_unstable();
     assert_once_and_in_order(&popped, &pushed);
 }
 
 #[test]
-fn a_queue_of_two_hands_over_each_value_once_and_in_its_producers_order() {
+fn queue_delivers_each_value_once_in_producer_order() {
     explore("queue", 1_000, two_producers_and_a_consumer);
 }
 
 // ── Combiner ──
 
-/// Writes into a log that can be read without the pen. std's mutex, which loom does not see: it is never contended,
-/// since the pen is held around it.
+/// A writer whose log can be read without the combiner lock. It uses a std mutex, which loom does not model. That mutex
+/// is never contended, because the combiner lock is held around it.
 struct Journal(StdArc<StdMutex<Vec<u32>>>);
 
 impl Writer for Journal {
@@ -118,7 +119,7 @@ fn two_submitters() {
     assert_once_and_in_order(&log.lock().expect("never poisoned"), &[10, 11, 20, 21]);
 }
 
-/// Two that insist on the pen and one that only submits: announcements, and the one who relies on them.
+/// Two threads call `with` and one calls `submit`. This covers a holder that relies on another thread's announcement.
 fn two_waiters_and_a_submitter() {
     let (combiner, log) = journal();
     let threads = [0, 1, 2].map(|thread: u32| {
@@ -132,7 +133,7 @@ fn two_waiters_and_a_submitter() {
     assert_once_and_in_order(&log.lock().expect("never poisoned"), &[0, 10, 20]);
 }
 
-/// One that submits and then insists, behind one that may be interrupted between its claim and its value.
+/// One thread calls `submit` and then `with`, while another may be preempted between claiming and publishing its item.
 fn submit_then_with() {
     let (combiner, log) = journal();
     let other = Arc::clone(&combiner);
@@ -142,29 +143,30 @@ fn submit_then_with() {
         other.submit(20);
         other.with(|writer| writer.write(21));
     });
-    first.join().expect("the first does not panic");
-    second.join().expect("the second does not panic");
+    first.join().expect("the first thread should not panic");
+    second.join().expect("the second thread should not panic");
     assert_once_and_in_order(&log.lock().expect("never poisoned"), &[10, 20, 21]);
 }
 
 #[test]
-fn no_submitted_item_is_stranded_or_written_twice() {
+fn combiner_writes_each_submitted_item_once() {
     explore("combiner: submit, submit", 1_000, two_submitters);
 }
 
 #[test]
-fn no_item_is_stranded_by_a_holder_that_leaves_to_an_announced_thread() {
+fn handoff_to_announced_thread_strands_no_item() {
     explore("combiner: submit, with, with", 1_000, two_waiters_and_a_submitter);
 }
 
 #[test]
-fn a_thread_that_takes_the_pen_finds_its_own_submissions_written() {
+fn with_runs_after_own_submissions_are_written() {
     explore("combiner: submit then with", 1_000, submit_then_with);
 }
 
 // ── Notify ──
 
-/// A notify, and the condition that it is about. Relaxed, so that only the notify's own fences order anything.
+/// A `Notify` and its condition. The condition uses Relaxed accesses, so only the barriers in `Notify` provide
+/// ordering.
 struct Stage {
     notify: Notify,
     reached: AtomicUsize,
@@ -180,10 +182,10 @@ impl Stage {
         self.notify.notify_all();
     }
 
-    /// Sleeps until `stage`. A lost wake-up is a deadlock, which loom reports.
+    /// Blocks until `stage` is reached. Loom reports a lost wake-up as a deadlock.
     fn wait_for(&self, stage: usize) {
         let reached = || (self.reached.load(Ordering::Relaxed) >= stage).then_some(());
-        assert!(self.notify.wait(Deadline::never(), reached).is_some(), "there is no deadline");
+        assert!(self.notify.wait(Deadline::never(), reached).is_some(), "a wait without a deadline cannot time out");
     }
 }
 
@@ -207,7 +209,7 @@ fn notifier_and_two_waiters() {
     notifier_and_waiters(2);
 }
 
-/// A registration that is dropped at any moment, beside a waiter that takes its place in the next epoch.
+/// A registration is dropped at an arbitrary time, while another waiter reuses its index in the next epoch.
 fn notifier_waiter_and_a_dropped_future() {
     let stage = Stage::new();
     let future = {
@@ -231,21 +233,21 @@ fn notifier_waiter_and_a_dropped_future() {
 }
 
 #[test]
-fn no_wake_up_is_lost_between_the_last_question_and_the_sleep() {
+fn no_wakeup_is_lost_between_recheck_and_park() {
     explore("notify: notify, wait, wait", 1_000, notifier_and_two_waiters);
 }
 
 #[test]
-fn a_dropped_registration_takes_nobody_elses_wake_up() {
+fn dropped_registration_does_not_steal_another_wakeup() {
     explore("notify: notify, wait, drop", 1_000, notifier_waiter_and_a_dropped_future);
 }
 
-// ── Twins ──
+// ── Mutants ──
 
-/// A model, and what it says when it fails.
+/// A model, and the text that its failure message must contain.
 pub(in crate::ring) type Twin = (fn(), &'static str);
 
-/// The models that must find the bug.
+/// Returns the models that must fail when `bug` is enabled.
 fn models_against(bug: Bug) -> Vec<Twin> {
     let model: Twin = match bug {
         Bug::QueueClaimsWithoutRoom => (two_producers_and_a_consumer, "Causality violation"),
@@ -254,45 +256,45 @@ fn models_against(bug: Bug) -> Vec<Twin> {
         Bug::CombinerNeverOffers => (two_submitters, "every item once"),
         Bug::CombinerOffersUnfenced => (two_submitters, "every item once"),
         Bug::CombinerLooksUnfenced => (two_submitters, "every item once"),
-        Bug::CombinerOvertakes => (submit_then_with, "was overtaken by itself"),
+        Bug::CombinerOvertakes => (submit_then_with, "are out of order"),
         Bug::CombinerStaysAnnounced => (two_waiters_and_a_submitter, "every item once"),
         Bug::NotifySleepsUnasked => (notifier_and_two_waiters, "deadlock"),
         Bug::NotifyWithoutFence => (notifier_and_two_waiters, "deadlock"),
         Bug::NotifyForgetsEpoch => (notifier_waiter_and_a_dropped_future, "deadlock"),
-        ring => return multicast::loom_tests::models_against(ring),
+        ring => return multicast::tests::loom::models_against(ring),
     };
     vec![model]
 }
 
-/// Names the bug, and the place of the model in its list, to the process that is to run with it.
+/// Environment variable that selects the mutant in the child process. Its value is `bug name/model index`.
 const TWIN: &str = "HEADWATER_SEEDED_BUG";
 
 #[test]
-#[ignore = "fails by design; `every_seeded_bug_is_found_by_its_model` runs it"]
-fn a_model_with_a_seeded_bug() {
-    let twin = std::env::var(TWIN).expect("the bug's name");
-    let (name, index) = twin.split_once('/').expect("a name and a place");
-    let bug = Bug::ALL.into_iter().find(|bug| format!("{bug:?}") == name).expect("a bug's name");
+#[ignore = "fails by design; `every_seeded_bug_fails_its_models` runs it"]
+fn run_mutant() {
+    let twin = std::env::var(TWIN).expect("HEADWATER_SEEDED_BUG should be set");
+    let (name, index) = twin.split_once('/').expect("the value should be NAME/INDEX");
+    let bug = Bug::ALL.into_iter().find(|bug| format!("{bug:?}") == name).expect("NAME should be a seeded bug");
     plant(bug);
-    explore(&twin, 0, models_against(bug)[index.parse::<usize>().expect("a place")].0);
+    explore(&twin, 0, models_against(bug)[index.parse::<usize>().expect("INDEX should be a number")].0);
 }
 
-/// In processes of their own, since a deadlock found by loom aborts where a destructor takes a lock.
+/// Each mutant runs in its own process, because a deadlock that loom detects aborts if a destructor takes a lock.
 #[test]
-fn every_seeded_bug_is_found_by_its_model() {
-    let (_crate, module) = module_path!().split_once("::").expect("this module lies in a crate");
+fn every_seeded_bug_fails_its_models() {
+    let (_crate, module) = module_path!().split_once("::").expect("the module path should start with a crate name");
     for bug in Bug::ALL {
         let models = models_against(bug);
-        assert!(!models.is_empty(), "no model looks for {bug:?}");
+        assert!(!models.is_empty(), "no model covers {bug:?}");
         for (index, (_, words)) in models.into_iter().enumerate() {
-            let twin = Command::new(std::env::current_exe().expect("this binary has a path"))
-                .args(["--exact", &format!("{module}::a_model_with_a_seeded_bug"), "--ignored", "--nocapture"])
+            let twin = Command::new(std::env::current_exe().expect("the test binary should have a path"))
+                .args(["--exact", &format!("{module}::run_mutant"), "--ignored", "--nocapture"])
                 .env(TWIN, format!("{bug:?}/{index}"))
                 .env("RUST_BACKTRACE", "0")
                 .output()
-                .expect("this binary runs");
+                .expect("the test binary should start");
             let said = String::from_utf8_lossy(&twin.stderr);
-            assert!(!twin.status.success(), "model {index} holds with {bug:?} in the code, so it proves nothing of it");
+            assert!(!twin.status.success(), "model {index} passed with {bug:?} enabled, so it misses that bug");
             assert!(said.contains(words), "{bug:?} made model {index} fail, but not with {words:?}: {said}");
         }
     }

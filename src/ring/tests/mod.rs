@@ -1,4 +1,4 @@
-//! Loom models of the queue, the combiner and the notifier.
+//! Loom models of the MPSC queue, the combiner and `Notify`.
 
 #[cfg(all(test, loom))]
 pub(crate) mod loom;

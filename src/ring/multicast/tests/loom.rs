@@ -1,5 +1,5 @@
-//! Every order in which two or three threads can meet in a multicast ring of two or four places, up to a bound on
-//! preemptions. See `ring::loom_tests` for how they are run and what keeps them honest.
+//! Loom models of a small multicast ring. They explore every interleaving of two or three threads, up to a bound on
+//! preemptions. `ring::tests::loom` explains how to run them and which rules they follow.
 
 use std::future::Future;
 use std::ops::Range;
@@ -22,7 +22,7 @@ use crate::ring::multicast::writer::{Refusal, Writer};
 use crate::ring::seeded_bugs::Bug;
 use crate::ring::tests::loom::{Twin, assert_once_and_in_order, explore, explore_within};
 
-/// A ring of two places that blocks its writers and keeps values until they are overwritten.
+/// A ring with two slots that blocks writers when full and keeps values until they are overwritten.
 const BLOCKING: Policy = Policy {
     capacity: 2,
     layout: Layout::Flags,
@@ -32,44 +32,44 @@ const BLOCKING: Policy = Policy {
 };
 
 fn ring(policy: Policy) -> Arc<Ring<u32>> {
-    Arc::new(Ring::new(policy).expect("there is memory for a few places"))
+    Arc::new(Ring::new(policy).expect("allocating a small ring should succeed"))
 }
 
 fn writer(ring: &Arc<Ring<u32>>) -> Writer<u32> {
-    ring.writer(WaitStrategy::Park).expect("the layout allows for one more writer")
+    ring.writer(WaitStrategy::Park).expect("the ring should accept a writer")
 }
 
-/// A reader of its own group, from the beginning on.
+/// Adds a reader that forms its own group and starts at the oldest value.
 fn reader(ring: &Arc<Ring<u32>>) -> Reader<u32> {
     let joining = Joining { group: None, start: Start::Oldest, is_lossy: false };
     ring.reader(&joining, WaitStrategy::Park)
 }
 
-/// A member of the group that all members share.
+/// Adds a member to the shared group `g`.
 fn member(ring: &Arc<Ring<u32>>) -> Reader<u32> {
     let joining = Joining { group: Some("g".into()), start: Start::Oldest, is_lossy: false };
     ring.reader(&joining, WaitStrategy::Park)
 }
 
-/// Fills the ring of two, before any other thread is there.
+/// Fills a ring of two slots. Call this before spawning any thread.
 fn fill(writer: &mut Writer<u32>) {
     assert_eq!(send_what_fits(writer, [0, 1]), [0, 1]);
 }
 
-/// Sends what there is room for at the moment, and says what that was.
+/// Sends the values that fit without blocking, and returns the ones that were sent.
 fn send_what_fits(writer: &mut Writer<u32>, values: impl IntoIterator<Item = u32>) -> Vec<u32> {
     values.into_iter().filter(|value| writer.try_reserve().is_ok() && writer.put(*value).is_ok()).collect()
 }
 
-/// Sends all, waiting for room.
+/// Sends all values, blocking while the ring is full.
 fn send(writer: &mut Writer<u32>, values: impl IntoIterator<Item = u32>) {
     for value in values {
-        writer.reserve(Deadline::never()).expect("nobody closes the ring");
-        writer.put(value).expect("nobody closes the ring");
+        writer.reserve(Deadline::never()).expect("the ring should be open");
+        writer.put(value).expect("the ring should be open");
     }
 }
 
-/// What can be read at once, in at most so many `questions`.
+/// Tries `questions` times to read a value without blocking, and returns the values that were read.
 fn read_what_is_there(reader: &mut Reader<u32>, questions: usize) -> Vec<u32> {
     let mut seen = Vec::new();
     for _ in 0..questions {
@@ -80,15 +80,15 @@ fn read_what_is_there(reader: &mut Reader<u32>, questions: usize) -> Vec<u32> {
     seen
 }
 
-/// As [`read_what_is_there`], where values are taken out.
+/// Tries `questions` times to take a value from a queue without blocking, and returns the values that were taken.
 fn take_what_is_there(reader: &mut Reader<u32>, questions: usize) -> Vec<u32> {
     (0..questions).filter_map(|_| (reader.ready(1) == Some(Ok(()))).then(|| reader.take())).collect()
 }
 
-/// Waits for `count` values.
+/// Reads `count` values, blocking for each.
 fn read(reader: &mut Reader<u32>, count: usize) -> Vec<u32> {
     let mut next = || {
-        assert_eq!(reader.wait(1, Deadline::never()), Some(Ok(())), "a value comes before the end");
+        assert_eq!(reader.wait(1, Deadline::never()), Some(Ok(())), "expected a value, not a gap or the end");
         reader.read(|value| *value)
     };
     (0..count).map(|_| next()).collect()
@@ -113,9 +113,9 @@ fn sorted(values: impl IntoIterator<Item = u32>) -> Vec<u32> {
     values
 }
 
-// ── Room ──
+// ── Credit ──
 
-/// Two writers on credit: the place of a value is not written again before it is read.
+/// Two writers compete for credit. No slot may be overwritten before its value is read.
 fn two_writers_and_a_reader(layout: Layout) {
     let ring = ring(Policy { layout, ..BLOCKING });
     let mut reader = reader(&ring);
@@ -126,7 +126,7 @@ fn two_writers_and_a_reader(layout: Layout) {
     let reading = spawn(move || (read_what_is_there(&mut reader, 2), reader));
     let sent: Vec<u32> = writers.into_iter().flat_map(join).collect();
     let (mut seen, mut reader) = join(reading);
-    assert!(sent.len() >= 2, "two of {sent:?} had room from the beginning");
+    assert!(sent.len() >= 2, "at least two sends should succeed: {sent:?}");
     ring.close();
     seen.extend(read_to_the_end(&mut reader));
     assert_once_and_in_order(&seen, &sorted(sent));
@@ -141,12 +141,12 @@ fn two_writers_and_a_reader_by_stamps() {
 }
 
 #[test]
-fn two_writers_never_overrun_a_reader_and_each_value_is_read_once() {
+fn two_writers_never_overrun_the_reader() {
     explore_within(2, "ring: two writers, reader (flags)", 1_000, two_writers_and_a_reader_by_flags);
     explore_within(2, "ring: two writers, reader (stamps)", 1_000, two_writers_and_a_reader_by_stamps);
 }
 
-/// A writer that sleeps for room, and a reader that sleeps for values.
+/// A writer blocks on a full ring, and a reader blocks on an empty one.
 fn writer_and_reader_that_wait(layout: Layout) {
     let ring = ring(Policy { layout, ..BLOCKING });
     let (mut reader, mut writer) = (reader(&ring), writer(&ring));
@@ -165,12 +165,12 @@ fn writer_and_reader_that_wait_by_flags() {
 }
 
 #[test]
-fn neither_a_sleeping_writer_nor_a_sleeping_reader_is_forgotten() {
+fn blocked_writer_and_reader_lose_no_wakeup() {
     explore("ring: writer, reader that wait (cursor)", 1_000, writer_and_reader_that_wait_by_cursor);
     explore("ring: writer, reader that wait (flags)", 1_000, writer_and_reader_that_wait_by_flags);
 }
 
-/// Where nobody reads, room comes from what the other writer publishes.
+/// Without readers, a writer frees slots by dropping values, which the other writer must first publish.
 fn two_writers_that_nobody_reads() {
     let ring = ring(BLOCKING);
     let writers = [1, 2].map(|thread| {
@@ -186,11 +186,11 @@ fn two_writers_that_nobody_reads() {
 }
 
 #[test]
-fn a_writer_that_waits_to_drop_what_another_publishes_is_told() {
+fn publishing_wakes_writer_waiting_to_drop_the_value() {
     explore("ring: two writers that nobody reads", 1_000, two_writers_that_nobody_reads);
 }
 
-/// Two groups, and the values that both have read are taken out by whoever moves the gate.
+/// Two groups read a ring with `UntilConsumed`. The thread that moves the gate drops the values that both have read.
 fn writer_and_two_groups_that_consume() {
     let ring = ring(Policy { layout: Layout::Cursor, keeping: Keeping::UntilConsumed, ..BLOCKING });
     let mut writer = writer(&ring);
@@ -208,13 +208,13 @@ fn writer_and_two_groups_that_consume() {
 }
 
 #[test]
-fn a_value_is_not_taken_out_before_every_group_has_read_it() {
+fn value_is_not_dropped_until_every_group_reads_it() {
     explore_within(2, "ring: writer, two groups that consume", 1_000, writer_and_two_groups_that_consume);
 }
 
 // ── Groups ──
 
-/// Members that claim and read, each asking so many times, against a writer that refreshes the gate.
+/// Members claim and read values while a writer refreshes the gate. `questions` has each member's number of attempts.
 fn writer_and_members(values: Range<u32>, questions: &[usize]) {
     let ring = ring(BLOCKING);
     let mut writer = writer(&ring);
@@ -228,7 +228,7 @@ fn writer_and_members(values: Range<u32>, questions: &[usize]) {
     let mut seen = Vec::new();
     for reading in members {
         let (values, mut member) = join(reading);
-        assert!(values.is_sorted(), "a member was overtaken by itself: {values:?}");
+        assert!(values.is_sorted(), "a member read values out of order: {values:?}");
         seen.extend(values);
         seen.extend(read_to_the_end(&mut member));
     }
@@ -244,12 +244,12 @@ fn writer_and_two_members() {
 }
 
 #[test]
-fn a_claimed_value_is_held_until_its_member_has_read_it() {
+fn claimed_value_is_not_overwritten_before_it_is_read() {
     explore("ring: writer, member", 1_000, writer_and_a_member);
     explore_within(2, "ring: writer, two members", 1_000, writer_and_two_members);
 }
 
-/// A queue: a member that asks once, beside another that takes all there is, and then a writer that waits for room.
+/// In a queue, one member tries to take a value once. Another takes all available values and then blocks on a send.
 fn member_and_another_and_then_a_writer() {
     let ring = ring(Policy { layout: Layout::Cursor, keeping: Keeping::UntilTaken, ..BLOCKING });
     let mut writer = writer(&ring);
@@ -267,11 +267,12 @@ fn member_and_another_and_then_a_writer() {
 }
 
 #[test]
-fn members_take_each_value_once_and_one_that_takes_none_keeps_no_writer_asleep() {
+fn lost_claim_duplicates_no_value_and_wakes_the_writer() {
     explore("ring: member, another and then a writer", 1_000, member_and_another_and_then_a_writer);
 }
 
-/// A queue's member alone has taken all there is, and goes on with it while another comes and asks once.
+/// A queue's only member has prefetched all values and keeps taking them, while a second member joins and tries to take
+/// some.
 fn member_alone_and_another_that_comes() {
     let ring = ring(Policy { layout: Layout::Cursor, keeping: Keeping::UntilTaken, ..BLOCKING });
     let mut writer = writer(&ring);
@@ -289,7 +290,8 @@ fn member_alone_and_another_that_comes() {
     assert_eq!(sorted(taken), [0, 1], "every item once");
 }
 
-/// The same where the one goes away with a value in its hand, and the other waits for it.
+/// A queue's only member takes one value and pauses with another prefetched. A second member joins and blocks until it
+/// gets a value.
 fn member_alone_that_rests_and_another_that_waits() {
     let ring = ring(Policy { keeping: Keeping::UntilTaken, ..BLOCKING });
     let mut writer = writer(&ring);
@@ -298,7 +300,7 @@ fn member_alone_that_rests_and_another_that_waits() {
     let alone = spawn(move || (take_what_is_there(&mut alone, 1), alone));
     let waiting = spawn(move || {
         let mut waiting = reader(&ring);
-        assert_eq!(waiting.wait(1, Deadline::never()), Some(Ok(())), "one is left");
+        assert_eq!(waiting.wait(1, Deadline::never()), Some(Ok(())), "one value should remain");
         waiting.take()
     });
     let (taken, (mut rest, _alone)) = (join(waiting), join(alone));
@@ -307,7 +309,7 @@ fn member_alone_that_rests_and_another_that_waits() {
 }
 
 #[test]
-fn what_a_member_alone_has_taken_is_there_for_who_comes_and_for_nobody_twice() {
+fn prefetched_values_are_recalled_once_when_member_joins() {
     explore("ring: member alone, another that comes", 300, member_alone_and_another_that_comes);
     explore_within(
         4,
@@ -317,7 +319,8 @@ fn what_a_member_alone_has_taken_is_there_for_who_comes_and_for_nobody_twice() {
     );
 }
 
-/// A member that leaves with a run in its hand, another that waits for what it leaves, and a writer for room.
+/// A member leaves with an unread run. Another member waits for the returned values, and a writer waits for a free
+/// slot.
 fn writer_and_a_member_that_leaves() {
     let ring = ring(BLOCKING);
     let mut writer = writer(&ring);
@@ -334,17 +337,19 @@ fn writer_and_a_member_that_leaves() {
 }
 
 #[test]
-fn what_a_member_leaves_behind_is_read_by_another() {
+fn values_of_leaving_member_are_read_by_another() {
     explore_within(2, "ring: writer, member that leaves, member", 1_000, writer_and_a_member_that_leaves);
 }
 
-/// A future that is dropped when its value may have come already, and then its reader, beside another member.
+/// A future is cancelled, possibly after its value has arrived, and its reader is dropped. Another member must get the
+/// value.
 fn writer_and_a_cancelled_member() {
     let ring = ring(BLOCKING);
     let mut writer = writer(&ring);
     let [mut cancelled, mut staying] = [(); 2].map(|()| member(&ring));
     let cancelled = spawn(move || {
-        // Either pending, and it is taken back; or it has claimed the value, which the reader gives back.
+        // If the future is pending, dropping it deregisters it. If it claimed the value, dropping the reader returns
+        // it.
         let _ = pin!(cancelled.wait_async(1)).poll(&mut Context::from_waker(Waker::noop()));
     });
     let staying = spawn(move || read(&mut staying, 1));
@@ -355,11 +360,11 @@ fn writer_and_a_cancelled_member() {
 }
 
 #[test]
-fn a_cancelled_member_takes_neither_a_value_nor_a_wake_up_along() {
+fn cancelled_member_loses_no_value_or_wakeup() {
     explore_within(2, "ring: writer, cancelled member, member", 1_000, writer_and_a_cancelled_member);
 }
 
-/// A group begun while two writers are at work.
+/// A group is created while two writers are sending.
 fn two_writers_and_a_group_that_joins(start: Start, layout: Layout) {
     let ring = ring(Policy { layout, ..BLOCKING });
     let writers = [1, 2].map(|thread| {
@@ -377,7 +382,7 @@ fn two_writers_and_a_group_that_joins(start: Start, layout: Layout) {
     let (begin, mut seen, mut reader) = join(joining);
     ring.close();
     seen.extend(read_to_the_end(&mut reader));
-    assert_eq!(begin + seen.len() as u64, sent.len() as u64, "all from its beginning on: {seen:?} of {sent:?}");
+    assert_eq!(begin + seen.len() as u64, sent.len() as u64, "values after the start are missing: {seen:?} of {sent:?}");
     assert_once_and_in_order(&seen, &sorted(seen.clone()));
 }
 
@@ -390,27 +395,28 @@ fn two_writers_and_a_group_at_the_beginning() {
 }
 
 #[test]
-fn a_group_that_joins_reads_all_from_where_it_began() {
+fn new_group_reads_every_value_after_its_start() {
     explore_within(2, "ring: two writers, join at the end", 1_000, two_writers_and_a_group_at_the_end);
     explore_within(2, "ring: two writers, join at the beginning", 1_000, two_writers_and_a_group_at_the_beginning);
 }
 
 // ── Dropping the oldest ──
 
-/// Sends what there is room for, in so many attempts. Values count from `next` on, so that each says its position.
+/// Tries `attempts` times to send without blocking, and returns the next position. Each value equals its position,
+/// starting at `next`.
 fn send_positions(writer: &mut Writer<u32>, attempts: usize, next: u64) -> u64 {
     (0..attempts).fold(next, |next, _| {
         next + u64::from(writer.try_reserve().is_ok() && writer.put(next.try_into().expect("few values")).is_ok())
     })
 }
 
-/// Reads what is there, and counts what it is told it missed.
+/// Reads available values and advances `position` past each value and each reported gap.
 fn read_and_miss(reader: &mut Reader<u32>, questions: usize, position: &mut u64) {
     for _ in 0..questions {
         match reader.ready(1) {
             Some(Ok(())) => {
                 let value = reader.read(|value| u64::from(*value));
-                assert_eq!(value, *position, "what was missed is told before the value behind it");
+                assert_eq!(value, *position, "a gap must be reported before the next value");
                 *position += 1;
             }
             Some(Err(Stop::Lagged(missed))) => *position += missed,
@@ -419,7 +425,7 @@ fn read_and_miss(reader: &mut Reader<u32>, questions: usize, position: &mut u64)
     }
 }
 
-/// A writer that drops what a reader may be about to claim.
+/// A writer drops values that a reader may be about to claim.
 fn writer_that_drops_and_a_reader(layout: Layout) {
     let ring = ring(Policy { layout, on_full: OnFull::DropOldest, ..BLOCKING });
     let (mut reader, mut writer) = (reader(&ring), writer(&ring));
@@ -434,7 +440,7 @@ fn writer_that_drops_and_a_reader(layout: Layout) {
     let (mut position, mut reader) = join(reading);
     ring.close();
     read_and_miss(&mut reader, 6, &mut position);
-    assert_eq!((position, reader.ready(1)), (sent, Some(Err(Stop::Closed))), "read and missed make what was sent");
+    assert_eq!((position, reader.ready(1)), (sent, Some(Err(Stop::Closed))), "read + missed should equal sent");
 }
 
 fn writer_that_drops_and_a_reader_by_cursor() {
@@ -445,7 +451,7 @@ fn writer_that_drops_and_a_reader_by_flags() {
     writer_that_drops_and_a_reader(Layout::Flags);
 }
 
-/// A writer that asks for room for several at once drops also what lies behind the reader's claim.
+/// A writer that requests several slots at once also drops values that come after the reader's claim.
 fn writer_of_batches_that_drops_and_a_reader() {
     let policy = Policy { capacity: 16, layout: Layout::Cursor, on_full: OnFull::DropOldest, ..BLOCKING };
     let ring = ring(policy);
@@ -467,21 +473,21 @@ fn writer_of_batches_that_drops_and_a_reader() {
     let (mut position, mut reader) = join(reading);
     ring.close();
     read_and_miss(&mut reader, 20, &mut position);
-    assert_eq!(position, sent, "read and missed make what was sent");
+    assert_eq!(position, sent, "read + missed should equal sent");
 }
 
 #[test]
-fn a_reader_that_is_made_to_miss_values_is_told_how_many() {
+fn lossy_reader_gets_exact_count_of_missed_values() {
     explore_within(2, "ring: writer that drops, reader (cursor)", 1_000, writer_that_drops_and_a_reader_by_cursor);
     explore_within(2, "ring: writer that drops, reader (flags)", 1_000, writer_that_drops_and_a_reader_by_flags);
     explore_within(1, "ring: writer of batches that drops, reader", 1_000, writer_of_batches_that_drops_and_a_reader);
 }
 
-// ── The end ──
+// ── Closing ──
 
-/// A value whose sender heard `Ok` is read before the end; one that came back is never read.
+/// A value whose send returned `Ok` is read before `Closed`. A rejected value is never read.
 ///
-/// The reader does not sleep here: loom's `unpark` frees a thread also from waiting for a mutex.
+/// The reader does not park here, because loom's `unpark` also wakes a thread that is waiting for a mutex.
 fn writer_reader_and_close(layout: Layout) {
     let ring = ring(Policy { capacity: 4, layout, ..BLOCKING });
     let (mut reader, mut writer) = (reader(&ring), writer(&ring));
@@ -504,12 +510,12 @@ fn writer_reader_and_close_by_flags() {
 }
 
 #[test]
-fn a_closed_ring_gives_what_it_accepted_and_gives_the_rest_back() {
+fn closed_ring_delivers_accepted_values_and_returns_the_rest() {
     explore("ring: writer, reader, close (cursor)", 1_000, writer_reader_and_close_by_cursor);
     explore("ring: writer, reader, close (flags)", 1_000, writer_reader_and_close_by_flags);
 }
 
-/// Both sleep: one for room, one of another group for a value. Neither will come.
+/// A writer blocks on a full ring, and a reader of another group blocks for a new value. Only closing can wake them.
 fn writer_and_reader_that_wait_for_the_end() {
     let ring = ring(BLOCKING);
     let mut writer = writer(&ring);
@@ -527,11 +533,11 @@ fn writer_and_reader_that_wait_for_the_end() {
 }
 
 #[test]
-fn the_end_wakes_all_who_wait() {
+fn close_wakes_blocked_writer_and_reader() {
     explore_within(2, "ring: writer, reader that wait, close", 1_000, writer_and_reader_that_wait_for_the_end);
 }
 
-/// At the end of a closed ring a member waits for those that are still reading.
+/// At the end of a closed ring, a member waits for the members that are still reading.
 fn two_members_that_read_and_one_that_waits_for_the_end() {
     let ring = ring(BLOCKING);
     let mut writer = writer(&ring);
@@ -550,11 +556,11 @@ fn two_members_that_read_and_one_that_waits_for_the_end() {
 }
 
 #[test]
-fn a_member_that_waits_for_the_others_hears_the_end() {
+fn member_gets_closed_after_busy_members_finish() {
     explore("ring: two members, member at the end", 1_000, two_members_that_read_and_one_that_waits_for_the_end);
 }
 
-/// What a member has taken ahead is read by itself, or by the one that is at the end of a closed ring.
+/// A prefetched value is read either by its member, or by another member that has reached the end of a closed ring.
 fn member_that_took_ahead_and_one_at_the_end() {
     let ring = ring(BLOCKING);
     let mut writer = writer(&ring);
@@ -571,13 +577,13 @@ fn member_that_took_ahead_and_one_at_the_end() {
 }
 
 #[test]
-fn what_a_member_has_taken_ahead_is_read_once_at_the_end_and_nobody_waits_for_it() {
+fn prefetched_value_is_read_once_after_close() {
     explore("ring: member that took ahead, one at the end", 500, member_that_took_ahead_and_one_at_the_end);
 }
 
-// ── Twins ──
+// ── Mutants ──
 
-/// The models that must find the bug.
+/// Returns the models that must fail when `bug` is enabled.
 pub(in crate::ring) fn models_against(bug: Bug) -> Vec<Twin> {
     match bug {
         Bug::RingPublishesRelaxed => vec![
@@ -585,7 +591,7 @@ pub(in crate::ring) fn models_against(bug: Bug) -> Vec<Twin> {
             (two_writers_and_a_reader_by_stamps, "Causality violation"),
             (writer_reader_and_close_by_cursor, "Causality violation"),
         ],
-        // A reader that was overrun waits for a value that was there.
+        // A reader that was overrun waits for ever for the overwritten value.
         Bug::RingGrantsWithoutRoom => vec![
             (two_writers_and_a_reader_by_flags, "deadlock"),
             (two_writers_and_a_reader_by_stamps, "deadlock"),
@@ -617,8 +623,8 @@ pub(in crate::ring) fn models_against(bug: Bug) -> Vec<Twin> {
         Bug::RingEndsSilently => vec![(two_members_that_read_and_one_that_waits_for_the_end, "deadlock")],
         Bug::RingJoinsAtTail => vec![(two_writers_and_a_group_at_the_end, "Causality violation")],
         Bug::RingForgetsGaps => vec![
-            (writer_that_drops_and_a_reader_by_flags, "is told before the value"),
-            (writer_of_batches_that_drops_and_a_reader, "is told before the value"),
+            (writer_that_drops_and_a_reader_by_flags, "reported before the next value"),
+            (writer_of_batches_that_drops_and_a_reader, "reported before the next value"),
         ],
         Bug::RingResumesUnasked => vec![
             (member_alone_and_another_that_comes, "every item once"),

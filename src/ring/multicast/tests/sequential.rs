@@ -1,5 +1,5 @@
-//! What a multicast ring does, one step after another; and what `tests` does not have of crowds: readers that come and
-//! go, and the end under fire.
+//! Mostly single-threaded tests of the multicast ring. The last section has the concurrent cases that `stress` does not
+//! cover: readers that join and leave, and closing under load.
 
 use std::future::Future;
 use std::ops::Range;
@@ -24,7 +24,7 @@ use crate::ring::multicast::writer::{Refusal, Writer};
 const LAYOUTS: [Layout; 3] = [Layout::Cursor, Layout::Flags, Layout::Stamped];
 const KEEPINGS: [Keeping; 3] = [Keeping::UntilOverwritten, Keeping::UntilConsumed, Keeping::UntilTaken];
 
-/// A ring of four places that blocks its writers and keeps values until they are overwritten.
+/// A ring with four slots that blocks writers when full and keeps values until they are overwritten.
 const BLOCKING: Policy = Policy {
     capacity: 4,
     layout: Layout::Flags,
@@ -38,18 +38,18 @@ fn each_policy() -> impl Iterator<Item = Policy> {
 }
 
 fn new_ring<T>(policy: Policy) -> Arc<Ring<T>> {
-    Arc::new(Ring::new(policy).expect("there is memory for a few places"))
+    Arc::new(Ring::new(policy).expect("allocating a small ring should succeed"))
 }
 
 fn new_writer<T>(ring: &Arc<Ring<T>>) -> Writer<T> {
-    ring.writer(WaitStrategy::Park).map_err(|refusal| format!("{refusal:?}")).expect("there is room for one more")
+    ring.writer(WaitStrategy::Park).map_err(|refusal| format!("{refusal:?}")).expect("the ring should accept a writer")
 }
 
 fn new_reader<T>(ring: &Arc<Ring<T>>, joining: &Joining) -> Reader<T> {
     ring.reader(joining, WaitStrategy::Park)
 }
 
-/// How to be the only member of a group, from the oldest value on.
+/// Returns the options for a reader that forms its own group and starts at the oldest value.
 fn alone() -> Joining {
     Joining { group: None, start: Start::Oldest, is_lossy: false }
 }
@@ -58,14 +58,14 @@ fn of_group(name: &str) -> Joining {
     Joining { group: Some(name.into()), ..alone() }
 }
 
-/// Sends what there is room for; the rest comes back.
+/// Sends the values that fit and returns the rest.
 fn send<T>(writer: &mut Writer<T>, values: impl IntoIterator<Item = T>) -> Vec<T> {
     let mut values: Vec<T> = values.into_iter().collect();
     let _ = writer.try_put_all(&mut Front::new(&mut values));
     values
 }
 
-/// Reads what is there. What was missed is an error.
+/// Reads all available values. Each gap becomes an `Err` with the number of missed values.
 fn read<T: Sync + Clone>(reader: &mut Reader<T>) -> Vec<Result<T, u64>> {
     let mut seen = Vec::new();
     loop {
@@ -81,7 +81,7 @@ fn oks(values: Range<i32>) -> Vec<Result<i32, u64>> {
     values.map(Ok).collect()
 }
 
-/// What was missed, and then what was read.
+/// Returns the expected result of `read` for a gap of `missed` values followed by `values`.
 fn missed_and(missed: u64, values: Range<i32>) -> Vec<Result<i32, u64>> {
     [vec![Err(missed)], oks(values)].concat()
 }
@@ -90,7 +90,7 @@ fn panics<R>(step: impl FnOnce() -> R) -> bool {
     catch_unwind(AssertUnwindSafe(step)).is_err()
 }
 
-/// Counts for each value how often it was dropped.
+/// A drop counter for each numbered value.
 #[derive(Clone)]
 struct Drops(Arc<Vec<AtomicUsize>>);
 
@@ -103,7 +103,7 @@ impl Drops {
         numbers.map(|number| Tracked { number, drops: self.clone(), is_bomb: false }).collect()
     }
 
-    /// Values that panic when they are dropped.
+    /// Returns values that panic when they are dropped.
     fn bombs(&self, numbers: Range<usize>) -> Vec<Tracked> {
         numbers.map(|number| Tracked { number, drops: self.clone(), is_bomb: true }).collect()
     }
@@ -127,12 +127,12 @@ impl Drop for Tracked {
     fn drop(&mut self) {
         self.drops.0[self.number].fetch_add(1, Ordering::Relaxed);
         if self.is_bomb && !thread::panicking() {
-            resume_unwind(Box::new("a bomb"));
+            resume_unwind(Box::new("deliberate panic in a destructor"));
         }
     }
 }
 
-/// Reads, or takes out, up to `count` values.
+/// Reads or takes up to `count` values, depending on the drop policy, and returns their numbers.
 fn consume(reader: &mut Reader<Tracked>, keeping: Keeping, count: usize) -> Vec<usize> {
     let mut seen = Vec::new();
     while seen.len() < count && reader.ready(1) == Some(Ok(())) {
@@ -144,10 +144,10 @@ fn consume(reader: &mut Reader<Tracked>, keeping: Keeping, count: usize) -> Vec<
     seen
 }
 
-// ── Values come and go ──
+// ── Dropping values ──
 
 #[test]
-fn each_value_is_dropped_once_however_far_it_came() {
+fn each_value_is_dropped_once_whether_read_or_not() {
     for policy in each_policy() {
         for read in 0..=7 {
             let drops = Drops::of(7);
@@ -156,7 +156,7 @@ fn each_value_is_dropped_once_however_far_it_came() {
             assert_eq!(send(&mut writer, drops.values(0..4)).len(), 0);
             let mut seen = consume(&mut reader, policy.keeping, read.min(3));
             let rest = send(&mut writer, drops.values(4..7));
-            assert_eq!(rest.len(), 3 - seen.len(), "{policy:?}: there is room for as many as were read");
+            assert_eq!(rest.len(), 3 - seen.len(), "{policy:?}: each read should free one slot");
             seen.extend(consume(&mut reader, policy.keeping, read - seen.len()));
             assert!(seen.iter().copied().eq(0..read.min(4 + read.min(3))), "{policy:?}: {seen:?}");
             drop((rest, reader, writer, ring));
@@ -166,7 +166,7 @@ fn each_value_is_dropped_once_however_far_it_came() {
 }
 
 #[test]
-fn a_value_is_dropped_when_its_keeping_says() {
+fn drop_policy_determines_when_value_is_dropped() {
     for policy in each_policy() {
         let drops = Drops::of(5);
         let ring = new_ring(policy);
@@ -184,7 +184,7 @@ fn a_value_is_dropped_when_its_keeping_says() {
 }
 
 #[test]
-fn what_comes_too_late_for_a_closed_ring_comes_back_and_nothing_is_dropped_twice() {
+fn closed_ring_returns_late_values_without_double_drop() {
     for policy in each_policy() {
         let drops = Drops::of(8);
         let ring = new_ring(policy);
@@ -193,12 +193,13 @@ fn what_comes_too_late_for_a_closed_ring_comes_back_and_nothing_is_dropped_twice
         assert_eq!(consume(&mut reader, policy.keeping, 3), [0, 1, 2]);
         assert_eq!(writer.try_reserve(), Ok(()));
         ring.close();
-        // It passes through a place whose value was read: that one is dropped, the late one comes back.
+        // The late value reuses the slot of a value that was already read. The old value is dropped and the late one is
+        // returned.
         let late = writer.put(drops.value(4)).expect_err("the ring is closed");
         assert_eq!(late.number, 4);
         let mut rest = drops.values(5..8);
         assert_eq!(writer.try_put_all(&mut Front::new(&mut rest)), Err(Refusal::Closed), "{policy:?}");
-        assert!(rest.iter().map(|value| value.number).eq(5..8), "{policy:?}: all come back, in their order");
+        assert!(rest.iter().map(|value| value.number).eq(5..8), "{policy:?}: all values should be returned in order");
         assert_eq!(consume(&mut reader, policy.keeping, 9), [3]);
         assert_eq!((reader.ready(1), ring.sent(), reader.lag()), (Some(Err(Stop::Closed)), 4, 0), "{policy:?}");
         drop((late, rest, reader, writer, ring));
@@ -207,7 +208,7 @@ fn what_comes_too_late_for_a_closed_ring_comes_back_and_nothing_is_dropped_twice
 }
 
 #[test]
-fn a_queue_that_is_dropped_drops_also_what_members_left_behind() {
+fn dropped_queue_drops_values_returned_by_members() {
     let drops = Drops::of(4);
     let ring = new_ring(Policy { keeping: Keeping::UntilTaken, ..BLOCKING });
     let (mut writer, mut leaving) = (new_writer(&ring), new_reader(&ring, &alone()));
@@ -219,7 +220,7 @@ fn a_queue_that_is_dropped_drops_also_what_members_left_behind() {
 }
 
 #[test]
-fn a_reader_that_leaves_takes_nothing_along_that_nobody_has_read() {
+fn unread_values_survive_last_reader_leaving() {
     let drops = Drops::of(3);
     let ring = new_ring(Policy { capacity: 16, keeping: Keeping::UntilConsumed, ..BLOCKING });
     let (mut writer, leaving) = (new_writer(&ring), new_reader(&ring, &alone()));
@@ -229,22 +230,22 @@ fn a_reader_that_leaves_takes_nothing_along_that_nobody_has_read() {
     assert_eq!(consume(&mut new_reader(&ring, &alone()), Keeping::UntilConsumed, 9), [0, 1, 2]);
 }
 
-// ── Panics of strangers ──
+// ── Panics in user code ──
 
 #[test]
-fn an_overwritten_value_whose_drop_panics_takes_neither_a_place_nor_another_value_along() {
+fn panic_dropping_overwritten_value_loses_no_slot_or_value() {
     for layout in LAYOUTS {
         let drops = Drops::of(8);
         let ring = new_ring(Policy { layout, ..BLOCKING });
         let (mut writer, mut reader) = (new_writer(&ring), new_reader(&ring, &alone()));
         assert_eq!(send(&mut writer, drops.bombs(0..4)).len(), 0);
         assert_eq!(consume(&mut reader, Keeping::UntilOverwritten, 4), [0, 1, 2, 3]);
-        assert_eq!(writer.try_reserve(), Ok(()), "all was read");
+        assert_eq!(writer.try_reserve(), Ok(()), "all values were read, so a slot should be free");
         let next = drops.value(4);
-        assert!(panics(|| writer.put(next).is_ok()), "the bomb's panic goes on");
+        assert!(panics(|| writer.put(next).is_ok()), "the destructor's panic should propagate");
         let mut batch = drops.values(5..8);
         while !batch.is_empty() {
-            assert!(panics(|| writer.try_put_all(&mut Front::new(&mut batch))), "as does one that a batch overwrites");
+            assert!(panics(|| writer.try_put_all(&mut Front::new(&mut batch))), "a batch should propagate it too");
         }
         assert_eq!(consume(&mut reader, Keeping::UntilOverwritten, 9), [4, 5, 6, 7], "{layout:?}");
         drop((reader, writer, ring));
@@ -253,38 +254,38 @@ fn an_overwritten_value_whose_drop_panics_takes_neither_a_place_nor_another_valu
 }
 
 #[test]
-fn a_consumed_value_whose_drop_panics_leaves_its_room_and_the_writer_is_told() {
+fn panic_dropping_consumed_value_frees_slot_and_wakes_writer() {
     let drops = Drops::of(4);
     let ring = new_ring(Policy { keeping: Keeping::UntilConsumed, ..BLOCKING });
     let (mut writer, mut reader) = (new_writer(&ring), new_reader(&ring, &alone()));
     assert_eq!(send(&mut writer, drops.bombs(0..1).into_iter().chain(drops.values(1..4))).len(), 0);
     let (woken, mut blocked) = (Arc::new(Woken::default()), pin!(writer.reserve_async(1)));
     let waker = Waker::from(Arc::clone(&woken));
-    assert!(blocked.as_mut().poll(&mut Context::from_waker(&waker)).is_pending(), "the ring is full");
+    assert!(blocked.as_mut().poll(&mut Context::from_waker(&waker)).is_pending(), "the ring should be full");
     assert_eq!(reader.ready(1), Some(Ok(())));
-    assert!(panics(|| reader.read(|_| ())), "the bomb's panic goes on");
+    assert!(panics(|| reader.read(|_| ())), "the destructor's panic should propagate");
     assert_eq!((woken.times(), drops.counts()), (1, vec![1, 0, 0, 0]));
-    assert!(blocked.as_mut().poll(&mut Context::from_waker(&waker)).is_ready(), "there is room for one");
+    assert!(blocked.as_mut().poll(&mut Context::from_waker(&waker)).is_ready(), "one slot should be free");
 }
 
 #[test]
-fn credit_is_not_lost_to_a_dropped_value_whose_drop_panics() {
+fn panic_dropping_oldest_value_loses_no_credit() {
     let drops = Drops::of(8);
     let ring = new_ring(Policy { keeping: Keeping::UntilTaken, on_full: OnFull::DropOldest, ..BLOCKING });
     let (mut writer, mut reader) = (new_writer(&ring), new_reader(&ring, &alone()));
     assert_eq!(send(&mut writer, drops.bombs(0..4)).len(), 0);
-    assert!(panics(|| writer.try_reserve()), "the dropped bomb's panic goes on");
+    assert!(panics(|| writer.try_reserve()), "the destructor's panic should propagate");
     assert_eq!(reader.ready(1), Some(Err(Stop::Lagged(1))));
     for _ in 1..4 {
         assert_eq!(reader.ready(1), Some(Ok(())));
         std::mem::forget(reader.take());
     }
-    assert_eq!(send(&mut writer, drops.values(4..8)).len(), 0, "the whole ring is there");
-    assert_eq!(consume(&mut reader, Keeping::UntilTaken, 9), [4, 5, 6, 7], "none was dropped for room");
+    assert_eq!(send(&mut writer, drops.values(4..8)).len(), 0, "all slots should be free");
+    assert_eq!(consume(&mut reader, Keeping::UntilTaken, 9), [4, 5, 6, 7], "no value should be skipped");
 }
 
 #[test]
-fn a_visitor_that_panics_has_read_its_value_and_leaves_the_rest() {
+fn callback_panic_consumes_only_the_current_value() {
     for joining in [alone(), of_group("g")] {
         let ring = new_ring(Policy { capacity: 32, ..BLOCKING });
         let (mut writer, mut reader) = (new_writer(&ring), new_reader(&ring, &joining));
@@ -294,12 +295,12 @@ fn a_visitor_that_panics_has_read_its_value_and_leaves_the_rest() {
         let visit = |value: &i32| {
             seen.push(*value);
             if *value == 1 {
-                resume_unwind(Box::new("a visitor"));
+                resume_unwind(Box::new("deliberate panic in a callback"));
             }
         };
-        assert!(panics(|| reader.visit(9, visit)), "the visitor's panic goes on");
+        assert!(panics(|| reader.visit(9, visit)), "the callback's panic should propagate");
         assert_eq!((seen, reader.in_hand()), (vec![0, 1], 2));
-        assert_eq!(send(&mut writer, 4..35), [34], "what was visited leaves its room");
+        assert_eq!(send(&mut writer, 4..35), [34], "the visited values should free their slots");
         assert_eq!(read(&mut reader), oks(2..34));
     }
 }
@@ -307,7 +308,7 @@ fn a_visitor_that_panics_has_read_its_value_and_leaves_the_rest() {
 // ── Groups ──
 
 #[test]
-fn a_member_that_leaves_gives_the_rest_of_its_run_to_the_others() {
+fn leaving_member_returns_unread_run_to_group() {
     for max in [1, 2, u64::MAX] {
         let ring = new_ring(BLOCKING);
         let (mut writer, mut leaving) = (new_writer(&ring), new_reader(&ring, &of_group("g")));
@@ -318,7 +319,7 @@ fn a_member_that_leaves_gives_the_rest_of_its_run_to_the_others() {
         assert_eq!((staying.ready(max), staying.lag()), (None, 3));
         drop(leaving);
         assert_eq!((staying.lag(), ring.depth(), ring.group_states()[0].members), (3, 3, 1));
-        assert_eq!(send(&mut writer, 4..7), [5, 6], "what was left behind keeps its places");
+        assert_eq!(send(&mut writer, 4..7), [5, 6], "returned values should keep their slots");
         let mut seen = Vec::new();
         while staying.ready(max) == Some(Ok(())) {
             staying.visit(max, |value| seen.push(*value));
@@ -328,20 +329,20 @@ fn a_member_that_leaves_gives_the_rest_of_its_run_to_the_others() {
 }
 
 #[test]
-fn a_member_does_not_hear_the_end_before_it_has_what_another_leaves_behind() {
+fn member_reads_returned_values_before_closed() {
     let ring = new_ring(BLOCKING);
     let (mut writer, mut leaving) = (new_writer(&ring), new_reader(&ring, &of_group("g")));
     assert_eq!(send(&mut writer, 0..1), [0; 0]);
     assert_eq!(leaving.ready(1), Some(Ok(())));
     let mut staying = new_reader(&ring, &of_group("g"));
     ring.close();
-    assert_eq!(staying.ready(1), None, "another has the last value in its hand");
+    assert_eq!(staying.ready(1), None, "another member still holds the last value");
     drop(leaving);
     assert_eq!((read(&mut staying), staying.ready(1)), (oks(0..1), Some(Err(Stop::Closed))));
 }
 
 #[test]
-fn at_the_end_a_member_is_waited_for_while_it_is_busy_and_gives_up_what_it_rests_on() {
+fn closed_ring_waits_for_busy_member_and_recalls_paused_one() {
     let ring = new_ring(BLOCKING);
     let (mut writer, mut ahead) = (new_writer(&ring), new_reader(&ring, &of_group("g")));
     assert_eq!(send(&mut writer, 0..4), [0; 0]);
@@ -349,18 +350,18 @@ fn at_the_end_a_member_is_waited_for_while_it_is_busy_and_gives_up_what_it_rests
     let mut other = new_reader(&ring, &of_group("g"));
     ring.close();
     let told = ahead.read(|_| (other.ready(1), other.ready(1)));
-    assert_eq!(told, (None, None), "it is reading");
-    // It was asked, and has given back by itself.
+    assert_eq!(told, (None, None), "the other member should wait for the busy one");
+    // The busy member saw the recall when it paused, and returned its run itself.
     assert_eq!((other.lag(), other.ready(2), other.in_hand()), (3, Some(Ok(())), 2));
     assert_eq!(other.read(|value| *value), 1);
-    // What that one rests on in turn can be had again, as what nobody holds.
+    // `other` is now paused. `ahead` first reads the value that no member holds, and then recalls the value of `other`.
     assert_eq!((read(&mut ahead), read(&mut other)), (oks(3..4).into_iter().chain(oks(2..3)).collect(), vec![]));
     assert_eq!([ahead.ready(1), other.ready(1)], [Some(Err(Stop::Closed)); 2]);
     assert_eq!((ring.depth(), other.lag()), (0, 0));
 }
 
 #[test]
-fn a_member_that_leaves_does_not_give_back_what_was_recalled_from_it() {
+fn leaving_member_does_not_return_recalled_values_again() {
     let ring = new_ring(BLOCKING);
     let (mut writer, mut leaving) = (new_writer(&ring), new_reader(&ring, &of_group("g")));
     assert_eq!(send(&mut writer, 0..4), [0; 0]);
@@ -370,21 +371,21 @@ fn a_member_that_leaves_does_not_give_back_what_was_recalled_from_it() {
     ring.close();
     assert_eq!(read(&mut other), oks(1..4));
     drop(leaving);
-    assert_eq!((other.lag(), other.ready(1)), (0, Some(Err(Stop::Closed))), "nothing twice");
+    assert_eq!((other.lag(), other.ready(1)), (0, Some(Err(Stop::Closed))), "no value should be read twice");
 }
 
 #[test]
-fn who_takes_alone_takes_all_it_sees_and_keeps_only_what_it_is_busy_with_when_another_comes() {
+fn sole_queue_member_prefetches_until_another_joins() {
     let ring = new_ring(Policy { keeping: Keeping::UntilTaken, ..BLOCKING });
     let (mut writer, mut alone) = (new_writer(&ring), new_reader(&ring, &alone()));
     assert_eq!(send(&mut writer, 0..4), [0; 0]);
     assert_eq!((alone.ready(1), alone.in_hand()), (Some(Ok(())), 4));
     let mut other = new_reader(&ring, &self::alone());
-    assert_eq!(other.ready(1), None, "the first is busy");
-    assert_eq!((alone.take(), alone.in_hand()), (0, 0), "and gives back when it rests");
-    assert_eq!(send(&mut writer, 4..9), [5, 6, 7, 8], "with what was taken, its room");
+    assert_eq!(other.ready(1), None, "a busy member's run should not be recalled");
+    assert_eq!((alone.take(), alone.in_hand()), (0, 0), "the member should return its run when it pauses");
+    assert_eq!(send(&mut writer, 4..9), [5, 6, 7, 8], "taking one value should free one slot");
     assert_eq!((other.ready(9), other.take(), other.take()), (Some(Ok(())), 1, 2));
-    // Not alone, it rests on what it has taken, until one more comes.
+    // A member that is not alone keeps its prefetched values until yet another member joins.
     let third = new_reader(&ring, &self::alone());
     assert_eq!((alone.ready(1), alone.take(), other.ready(1), other.take()), (Some(Ok(())), 3, Some(Ok(())), 4));
     drop((third, alone));
@@ -395,24 +396,24 @@ fn who_takes_alone_takes_all_it_sees_and_keeps_only_what_it_is_busy_with_when_an
 }
 
 #[test]
-fn a_queue_that_may_miss_values_drops_also_what_a_member_left_behind() {
+fn lossy_queue_drops_values_returned_by_member() {
     let drops = Drops::of(6);
     let ring = new_ring(Policy { keeping: Keeping::UntilTaken, on_full: OnFull::DropOldest, ..BLOCKING });
     let (mut writer, mut leaving) = (new_writer(&ring), new_reader(&ring, &alone()));
     assert_eq!(send(&mut writer, drops.values(0..4)).len(), 0);
     assert_eq!((leaving.ready(1), leaving.in_hand()), (Some(Ok(())), 1));
-    assert_eq!(send(&mut writer, drops.values(4..5)).len(), 1, "nobody can drop what a member holds");
+    assert_eq!(send(&mut writer, drops.values(4..5)).len(), 1, "a held value should not be dropped");
     drop(leaving);
     assert_eq!(drops.counts(), [0, 0, 0, 0, 1, 0]);
-    assert_eq!(send(&mut writer, drops.values(5..6)).len(), 0, "nobody is left to hold it");
+    assert_eq!(send(&mut writer, drops.values(5..6)).len(), 0, "the returned value should be droppable");
     assert_eq!(drops.counts(), [1, 0, 0, 0, 1, 0]);
     let mut late = new_reader(&ring, &alone());
-    assert_eq!(late.ready(1), Some(Err(Stop::Lagged(1))), "who comes late is told what its group missed");
+    assert_eq!(late.ready(1), Some(Err(Stop::Lagged(1))), "a new member should get the group's gap");
     assert_eq!(consume(&mut late, Keeping::UntilTaken, 9), [1, 2, 3, 5]);
 }
 
 #[test]
-fn what_a_group_missed_is_told_where_it_was_and_also_right_before_the_end() {
+fn gap_is_reported_at_its_position_even_after_close() {
     for layout in LAYOUTS {
         let ring = new_ring(Policy { layout, ..BLOCKING });
         let mut writer = new_writer(&ring);
@@ -420,8 +421,8 @@ fn what_a_group_missed_is_told_where_it_was_and_also_right_before_the_end() {
         assert_eq!(send(&mut writer, 0..7), [0; 0]);
         assert_eq!(read(&mut lossy), missed_and(3, 3..7), "{layout:?}");
         assert_eq!(send(&mut writer, 7..11), [0; 0]);
-        // Room for a value that is then not sent.
-        assert_eq!(writer.try_reserve(), Ok(()), "a group that may miss values holds nobody back");
+        // Reserve a slot for a value that is never sent.
+        assert_eq!(writer.try_reserve(), Ok(()), "a lossy group should not block the writer");
         ring.close();
         assert_eq!(read(&mut lossy), missed_and(1, 8..11), "{layout:?}");
         assert_eq!((lossy.ready(1), lossy.missed(), lossy.lag()), (Some(Err(Stop::Closed)), 4, 0), "{layout:?}");
@@ -429,7 +430,7 @@ fn what_a_group_missed_is_told_where_it_was_and_also_right_before_the_end() {
 }
 
 #[test]
-fn a_group_that_missed_all_the_rest_is_told_before_the_end() {
+fn final_gap_is_reported_before_closed() {
     let ring = new_ring(Policy { capacity: 2, ..BLOCKING });
     let mut writers = [(); 2].map(|()| new_writer(&ring));
     let mut lossy = new_reader(&ring, &Joining { is_lossy: true, ..alone() });
@@ -440,24 +441,24 @@ fn a_group_that_missed_all_the_rest_is_told_before_the_end() {
 }
 
 #[test]
-fn a_group_that_misses_nothing_holds_the_writer_back_and_spares_the_others() {
+fn lossy_group_misses_nothing_while_lossless_group_blocks_writer() {
     let ring = new_ring(BLOCKING);
     let mut writer = new_writer(&ring);
     let mut slow = new_reader(&ring, &alone());
     let mut lossy = new_reader(&ring, &Joining { is_lossy: true, ..alone() });
     assert_eq!(send(&mut writer, 0..6), [4, 5]);
-    assert_eq!(lossy.missed(), 0, "dropping would have been in vain");
+    assert_eq!(lossy.missed(), 0, "dropping would not have freed a slot");
     assert_eq!(read(&mut slow), oks(0..4));
     assert_eq!(send(&mut writer, 4..6), [0; 0]);
     assert_eq!(read(&mut lossy), missed_and(2, 2..6));
 }
 
 #[test]
-fn groups_begin_where_they_say() {
+fn new_group_starts_at_latest_or_oldest_value() {
     for layout in LAYOUTS {
         let ring = new_ring(Policy { layout, ..BLOCKING });
         let mut writer = new_writer(&ring);
-        assert_eq!(send(&mut writer, 0..6), [0; 0], "without a group nobody holds the writer back");
+        assert_eq!(send(&mut writer, 0..6), [0; 0], "a ring without groups should never be full");
         let mut latest = new_reader(&ring, &Joining { start: Start::Latest, ..alone() });
         let mut oldest = new_reader(&ring, &alone());
         assert_eq!((latest.position(), latest.lag(), oldest.lag()), (6, 0, 4), "{layout:?}");
@@ -468,7 +469,7 @@ fn groups_begin_where_they_say() {
 }
 
 #[test]
-fn lag_depth_and_counts_say_how_far_everybody_is() {
+fn metrics_report_lag_depth_and_counts() {
     let ring = new_ring(Policy { capacity: 8, ..BLOCKING });
     let mut writer = new_writer(&ring);
     let (mut fast, slow) = (new_reader(&ring, &of_group("fast")), new_reader(&ring, &of_group("slow")));
@@ -484,23 +485,23 @@ fn lag_depth_and_counts_say_how_far_everybody_is() {
 // ── Writers ──
 
 #[test]
-fn a_ring_of_one_writer_refuses_a_second_until_the_first_has_left() {
+fn single_writer_ring_rejects_second_writer_until_first_drops() {
     let ring = new_ring(Policy { layout: Layout::Cursor, ..BLOCKING });
     let mut reader = new_reader(&ring, &alone());
     let mut first = new_writer(&ring);
     assert_eq!(ring.writer(WaitStrategy::Park).err(), Some(Refusal::Full));
     assert_eq!(send(&mut first, 0..2), [0; 0]);
     drop(first);
-    assert_eq!(send(&mut new_writer(&ring), 2..5), [4], "what the first had not used is there for the second");
+    assert_eq!(send(&mut new_writer(&ring), 2..5), [4], "the second writer should get the unused credit");
     assert_eq!(read(&mut reader), oks(0..4));
 }
 
 #[test]
-fn a_ring_closes_after_its_last_writer() {
+fn ring_closes_when_last_writer_drops() {
     let ring = new_ring(Policy { closes_after_writers: true, ..BLOCKING });
     let mut reader = new_reader(&ring, &alone());
     for (value, mut leaving) in (0..).zip([(); 2].map(|()| new_writer(&ring))) {
-        assert!(!ring.is_closed(), "{value} writers have left");
+        assert!(!ring.is_closed(), "closed after only {value} writers were dropped");
         assert_eq!(send(&mut leaving, [value]), [0; 0]);
     }
     assert!(ring.is_closed());
@@ -509,7 +510,7 @@ fn a_ring_closes_after_its_last_writer() {
 }
 
 #[test]
-fn copies_are_sent_as_far_as_there_is_room_until_the_deadline() {
+fn slice_send_stops_at_full_ring_after_deadline() {
     for layout in LAYOUTS {
         let ring = new_ring(Policy { layout, ..BLOCKING });
         let (mut writer, mut reader) = (new_writer(&ring), new_reader(&ring, &alone()));
@@ -525,9 +526,10 @@ fn copies_are_sent_as_far_as_there_is_room_until_the_deadline() {
     }
 }
 
-/// One that asks for much sleeps beside a reader that goes on only when it has got what there is.
+/// The reader frees one slot at a time and waits for the writer to fill it. A writer that slept until many slots were
+/// free would deadlock.
 #[test]
-fn a_writer_that_waits_for_much_takes_what_there_is() {
+fn blocked_batch_writer_accepts_a_single_free_slot() {
     let ring = new_ring(Policy { capacity: 64, ..BLOCKING });
     let (mut writer, mut reader) = (new_writer(&ring), new_reader(&ring, &alone()));
     let ends = thread::scope(|scope| {
@@ -548,7 +550,7 @@ fn a_writer_that_waits_for_much_takes_what_there_is() {
     assert_eq!((ends, ring.sent()), (500, 500));
 }
 
-// ── Tasks ──
+// ── Async ──
 
 #[derive(Default)]
 struct Woken(AtomicUsize);
@@ -566,7 +568,7 @@ impl Woken {
 }
 
 #[test]
-fn a_future_owns_no_value_before_it_is_ready() {
+fn cancelled_future_loses_no_value() {
     let ring = new_ring(BLOCKING);
     let mut writer = new_writer(&ring);
     let [mut dropped, mut staying] = [(); 2].map(|()| new_reader(&ring, &of_group("g")));
@@ -579,32 +581,33 @@ fn a_future_owns_no_value_before_it_is_ready() {
             let mut cancelled = pin!(dropped.wait_async(1));
             assert!(cancelled.as_mut().poll(&mut Context::from_waker(&wakers[0])).is_pending());
             assert_eq!(send(&mut writer, 7..8), [0; 0]);
-            assert_eq!((woken[0].times(), woken[1].times()), (1, 1), "both are told");
+            assert_eq!((woken[0].times(), woken[1].times()), (1, 1), "both tasks should be woken");
         }
-        assert!(waiting.as_mut().poll(&mut Context::from_waker(&wakers[1])).is_ready(), "what was there still is");
+        assert!(waiting.as_mut().poll(&mut Context::from_waker(&wakers[1])).is_ready(), "the value should remain");
     }
     assert_eq!(read(&mut staying), oks(7..8));
 }
 
-// ── Crowds ──
+// ── Contention ──
 
-/// Twice and more the cores of the machines that this runs on: somebody is always interrupted in the middle.
+/// Number of writer threads, and of reader threads. It is at least twice the core count of the test machines, so
+/// threads are regularly preempted in the middle of an operation.
 const CROWD: u64 = 5;
 const EACH: u64 = if cfg!(miri) { 40 } else { 2_000 };
 
-/// A value says which writer it is from, and how many that one sent before.
+/// Encodes a writer's index and its sequence number in one value.
 fn value(writer: u64, number: u64) -> u64 {
     writer << 32 | number
 }
 
-/// Joins, reads a little and leaves, until all writers have left.
+/// Repeatedly joins, reads a few values and leaves, until all writers have finished.
 fn come_and_go(ring: &Arc<Ring<u64>>, joining: &Joining, left: &AtomicU64) {
     while left.load(Ordering::Relaxed) > 0 {
         let mut reader = new_reader(ring, joining);
         let mut last = [None; CROWD as usize];
         let mut see = |value: &u64| {
             let (writer, number) = ((value >> 32) as usize, value & u64::from(u32::MAX));
-            // In a shared group, what another left behind may come after what is newer.
+            // In a shared group, values that another member returned may arrive after newer ones.
             let is_late = joining.group.is_none() && last[writer] >= Some(number);
             assert!(!is_late, "writer {writer}: {number} after {last:?}");
             last[writer] = Some(number);
@@ -618,7 +621,7 @@ fn come_and_go(ring: &Arc<Ring<u64>>, joining: &Joining, left: &AtomicU64) {
 }
 
 #[test]
-fn readers_that_come_and_go_hold_nobody_up_and_see_every_writer_in_order() {
+fn reader_churn_keeps_writer_order_and_blocks_no_writer() {
     let rings = LAYOUTS.into_iter().flat_map(|layout| [2, 16].map(|capacity| Policy { capacity, layout, ..BLOCKING }));
     for policy in rings {
         let writers = if policy.layout == Layout::Cursor { 1 } else { CROWD };
@@ -626,8 +629,8 @@ fn readers_that_come_and_go_hold_nobody_up_and_see_every_writer_in_order() {
         let left = &AtomicU64::new(writers);
         let write = |mut writer: Writer<u64>, own| {
             for number in 0..EACH {
-                writer.reserve(Deadline::never()).expect("nobody closes it");
-                writer.put(value(own, number)).expect("nobody closes it");
+                writer.reserve(Deadline::never()).expect("the ring should be open");
+                writer.put(value(own, number)).expect("the ring should be open");
             }
             left.fetch_sub(1, Ordering::Relaxed);
         };
@@ -643,14 +646,14 @@ fn readers_that_come_and_go_hold_nobody_up_and_see_every_writer_in_order() {
                 let joining = Joining { group, start, is_lossy: own == 3 };
                 threads.push(scope.spawn(move || come_and_go(ring, &joining, left)));
             }
-            // One by one: ThreadSanitizer does not see the scope wait.
+            // Join each thread explicitly: ThreadSanitizer does not see the scope's implicit join.
             threads.into_iter().for_each(|thread| thread.join().expect("no thread panics"));
         });
         assert_eq!(ring.sent(), writers * EACH, "{policy:?}");
     }
 }
 
-/// A value on the heap; all that live are counted.
+/// A heap-allocated value that is counted until it is dropped.
 struct Alive<'a>(&'a AtomicUsize, Box<u64>);
 
 impl<'a> Alive<'a> {
@@ -666,7 +669,7 @@ impl Drop for Alive<'_> {
     }
 }
 
-/// Sends until the ring is closed, one by one and in batches; how many were accepted.
+/// Sends single values and batches until the ring is closed. Returns the number of accepted values.
 fn send_until_closed<'a>(writer: &mut Writer<Alive<'a>>, alive: &'a AtomicUsize) -> u64 {
     let mut sent = 0;
     loop {
@@ -683,7 +686,7 @@ fn send_until_closed<'a>(writer: &mut Writer<Alive<'a>>, alive: &'a AtomicUsize)
 }
 
 #[test]
-fn a_ring_closed_under_fire_gives_each_accepted_value_to_each_group_and_drops_each_once() {
+fn close_under_load_delivers_and_drops_accepted_values_once() {
     for (policy, round) in each_policy().flat_map(|policy| (0..4).map(move |round| (policy, round))) {
         let writers = if policy.layout == Layout::Cursor { 1 } else { CROWD };
         let alive = &AtomicUsize::new(0);

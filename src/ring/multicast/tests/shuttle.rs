@@ -1,9 +1,9 @@
-//! More threads than the models of `loom_tests` can have, in as many random orders as there is time for.
+//! Shuttle models of the multicast ring. They run randomized schedules of more threads than loom can handle.
 //!
-//! `bash .ci/run "random orders"` runs them. Shuttle takes every
-//! atomic access for sequentially consistent: what it looks for is lost wake-ups and values, not orderings. Each test
-//! prints its seed and how many executions there were, and asserts a floor; `HEADWATER_SHUTTLE_SEED=n` runs that seed
-//! again. Each seeded bug that needs no weak memory to do harm must be found.
+//! Run them with `bash .ci/run "random orders"`. Shuttle treats every atomic access as sequentially consistent, so it
+//! finds lost wake-ups and lost values, but not wrong memory orderings. Each test prints its seed and its number of
+//! executions, and asserts a minimum. Set `HEADWATER_SHUTTLE_SEED=n` to replay a seed. The models must detect every
+//! seeded bug that does not depend on weak memory ordering.
 
 use std::future::Future;
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -27,17 +27,17 @@ use crate::ring::multicast::slots::Layout;
 use crate::ring::multicast::writer::Writer;
 use crate::ring::seeded_bugs::{Bug, plant};
 
-/// Executions of one model, by each of the two ways to choose the next thread.
+/// Number of executions of a model under each of the two schedulers, random and PCT.
 const EXECUTIONS: usize = 300;
-/// Points at which the second way changes its mind.
+/// The bug depth of the PCT scheduler, which bounds how often it changes thread priorities.
 const DEPTH: usize = 3;
-/// More than enough for any of them; who goes on longer goes round in a circle.
+/// Step limit of one execution. It is far above what any model needs, so exceeding it means a livelock.
 const STEPS_MAX: usize = 200_000;
 
-/// The seed of a run: the one asked for, or a new one.
+/// Returns the seed in `HEADWATER_SHUTTLE_SEED`, or a random one if that is not set.
 fn seed() -> u64 {
     match std::env::var("HEADWATER_SHUTTLE_SEED") {
-        Ok(seed) => seed.parse().expect("HEADWATER_SHUTTLE_SEED is a number"),
+        Ok(seed) => seed.parse().expect("HEADWATER_SHUTTLE_SEED should be a number"),
         Err(_) => RandomState::new().build_hasher().finish(),
     }
 }
@@ -50,14 +50,14 @@ fn run(scheduler: impl Scheduler + 'static, model: impl Fn() + Send + Sync + 'st
     shuttle::Runner::new(scheduler, config).run(model)
 }
 
-/// Runs the model in random orders. How many there were.
+/// Runs `model` under the random and PCT schedulers, and returns the total number of executions.
 fn explore(seed: u64, executions: usize, model: impl Fn() + Clone + Send + Sync + 'static) -> usize {
     let at_random = run(RandomScheduler::new_from_seed(seed, executions), model.clone());
     at_random + run(PctScheduler::new_from_seed(seed, DEPTH, executions), model)
 }
 
-/// Runs the model with each policy, and asserts that there was something to run.
-#[allow(clippy::print_stderr, reason = "the figures are what a reader of the run wants to see")]
+/// Runs `model` with each ring configuration, and asserts that the expected number of executions ran.
+#[allow(clippy::print_stderr, reason = "the seed and the execution count belong in the test output")]
 fn explore_each(name: &str, policies: impl IntoIterator<Item = Policy>, model: fn(Policy)) {
     let seed = seed();
     eprintln!("{name}: HEADWATER_SHUTTLE_SEED={seed}");
@@ -67,7 +67,7 @@ fn explore_each(name: &str, policies: impl IntoIterator<Item = Policy>, model: f
         floor += 2 * EXECUTIONS;
     }
     eprintln!("{name}: {executions} executions");
-    assert!(executions >= floor.max(1), "{name} ran {executions} executions, fewer than {floor}: the test is void");
+    assert!(executions >= floor.max(1), "{name} ran {executions} executions, but needs at least {floor} to be meaningful");
 }
 
 const LAYOUTS: [Layout; 3] = [Layout::Cursor, Layout::Flags, Layout::Stamped];
@@ -81,7 +81,7 @@ const BLOCKING: Policy = Policy {
     closes_after_writers: true,
 };
 
-/// Every way of keeping values, in rings of two and four places.
+/// Returns every combination of layout and drop policy, with two and with four slots.
 fn each_policy(on_full: OnFull) -> impl Iterator<Item = Policy> {
     let small = |policy: Policy| [2, 4].map(|capacity| Policy { capacity, ..policy });
     LAYOUTS
@@ -95,13 +95,13 @@ fn each_queue() -> impl Iterator<Item = Policy> {
 }
 
 fn new_ring(policy: Policy) -> Arc<Ring<u64>> {
-    Arc::new(Ring::new(policy).expect("there is memory for a few places"))
+    Arc::new(Ring::new(policy).expect("allocating a small ring should succeed"))
 }
 
-/// As many writers as the layout allows, up to two.
+/// Adds two writers, or one if the ring allows only one.
 fn writers(ring: &Arc<Ring<u64>>, policy: Policy) -> Vec<Writer<u64>> {
     let count = if policy.layout == Layout::Cursor { 1 } else { 2 };
-    (0..count).map(|_| ring.writer(WaitStrategy::Park).expect("the layout allows for it")).collect()
+    (0..count).map(|_| ring.writer(WaitStrategy::Park).expect("the ring should accept a writer")).collect()
 }
 
 fn member(ring: &Arc<Ring<u64>>, group: &str) -> Reader<u64> {
@@ -109,7 +109,7 @@ fn member(ring: &Arc<Ring<u64>>, group: &str) -> Reader<u64> {
     ring.reader(&joining, WaitStrategy::Park)
 }
 
-/// Values of one writer: some one by one, some together. No two writers send the same.
+/// Returns the values that one writer sends. No two writers send the same value.
 fn values(writer: usize) -> [u64; 4] {
     [0, 1, 2, 3].map(|number| writer as u64 * 10 + number)
 }
@@ -119,10 +119,10 @@ fn spawn_writers(writers: Vec<Writer<u64>>) -> Vec<JoinHandle<()>> {
         spawn(move || {
             let [first, second, rest @ ..] = values(own);
             for value in [first, second] {
-                writer.reserve(Deadline::never()).expect("it is open");
-                writer.put(value).expect("it is open");
+                writer.reserve(Deadline::never()).expect("the ring should be open");
+                writer.put(value).expect("the ring should be open");
             }
-            writer.put_all(&mut Front::new(&mut rest.to_vec()), Deadline::never()).expect("it is open");
+            writer.put_all(&mut Front::new(&mut rest.to_vec()), Deadline::never()).expect("the ring should be open");
         })
     };
     writers.into_iter().enumerate().map(write).collect()
@@ -132,14 +132,14 @@ fn next(reader: &mut Reader<u64>, keeping: Keeping) -> u64 {
     if keeping == Keeping::UntilTaken { reader.take() } else { reader.read(|value| *value) }
 }
 
-/// What one reader saw until the end, and how many values it was told that its group missed.
+/// The values that one reader received, and the number of missed values that were reported to it.
 #[derive(Default)]
 struct Seen {
     values: Vec<u64>,
     missed: u64,
 }
 
-/// Reads to the end, up to `max` values of a group at a time.
+/// Reads until the ring is closed, claiming up to `max` values at a time.
 fn read_to_the_end(reader: &mut Reader<u64>, keeping: Keeping, max: u64) -> Seen {
     let mut seen = Seen::default();
     loop {
@@ -155,7 +155,7 @@ fn join<R>(thread: JoinHandle<R>) -> R {
     thread.join().expect("no thread of a model panics")
 }
 
-/// Asserts that the members of a group saw all values of so many writers together, or missed them.
+/// Asserts that each value of `writers` writers was either received by one of `members` or reported as missed.
 fn assert_all(writers: usize, members: Vec<Seen>) {
     let missed: u64 = members.iter().map(|seen| seen.missed).sum();
     let mut seen: Vec<u64> = members.into_iter().flat_map(|seen| seen.values).collect();
@@ -172,7 +172,7 @@ fn assert_all(writers: usize, members: Vec<Seen>) {
 
 // ── Models ──
 
-/// Two writers, two members of a group, and one of another.
+/// Two writers send to one group with two members and another group with one.
 fn writers_and_two_groups(policy: Policy) {
     let ring = new_ring(policy);
     let readers = ["g", "g", "h"].map(|group| member(&ring, group));
@@ -189,7 +189,7 @@ fn writers_and_two_groups(policy: Policy) {
     }
 }
 
-/// A queue whose one member has company for a while.
+/// A second member joins a queue, takes one value, and leaves.
 fn queue_and_a_guest(policy: Policy) {
     let ring = new_ring(policy);
     let mut alone = member(&ring, "g");
@@ -202,14 +202,14 @@ fn queue_and_a_guest(policy: Policy) {
         if guest.wait(2, Deadline::never()) == Some(Ok(())) {
             seen.values.push(next(&mut guest, policy.keeping));
         }
-        seen // and what it has not read goes back
+        seen // Dropping the reader returns its unread values.
     });
     spawn_writers(writers).into_iter().for_each(join);
     assert_all(count, vec![join(staying), join(guest)]);
 }
 
-/// Two members, one of which reads once and stays away with a value in its hand, and the end. In a ring that has room
-/// for all, since nobody may overwrite what it holds.
+/// One member reads once and stays paused with a prefetched value, while another reads until the ring is closed. The
+/// ring is large enough for all values, because writers cannot overwrite the prefetched one.
 fn members_in_turn_at_the_end(policy: Policy) {
     let ring = new_ring(Policy { capacity: 8, ..policy });
     let [mut idle, mut eager] = [(); 2].map(|()| member(&ring, "g"));
@@ -230,7 +230,7 @@ fn members_in_turn_at_the_end(policy: Policy) {
     drop(idle);
 }
 
-/// Futures that are dropped again and again, beside a reader that sleeps.
+/// One member repeatedly polls and cancels a future, while another blocks.
 fn cancelled_members_and_one_that_waits(policy: Policy) {
     let ring = new_ring(policy);
     let [mut fickle, mut waiting] = [(); 2].map(|()| member(&ring, "g"));
@@ -252,33 +252,33 @@ fn cancelled_members_and_one_that_waits(policy: Policy) {
 }
 
 #[test]
-fn every_group_sees_every_value_once_in_any_order_of_five_threads() {
+fn each_group_sees_every_value_once() {
     explore_each("writers, two groups", each_policy(OnFull::Block), writers_and_two_groups);
 }
 
 #[test]
-fn what_is_missed_where_the_oldest_is_dropped_is_counted_in_any_order_of_five_threads() {
+fn drop_oldest_counts_every_missed_value() {
     explore_each("writers that drop, two groups", each_policy(OnFull::DropOldest), writers_and_two_groups);
 }
 
 #[test]
-fn what_one_has_taken_that_is_alone_goes_to_a_guest_and_back() {
+fn queue_loses_no_value_when_member_joins_and_leaves() {
     explore_each("queue, guest", each_queue(), queue_and_a_guest);
 }
 
 #[test]
-fn nobody_waits_at_the_end_for_a_member_that_stays_away() {
+fn closed_ring_does_not_wait_for_paused_member() {
     explore_each("members in turn", each_policy(OnFull::Block), members_in_turn_at_the_end);
 }
 
 #[test]
-fn futures_that_are_dropped_take_neither_a_value_nor_a_wake_up_along() {
+fn cancelled_futures_lose_no_value_or_wakeup() {
     explore_each("cancelled members", each_policy(OnFull::Block), cancelled_members_and_one_that_waits);
 }
 
-// ── Twins ──
+// ── Mutants ──
 
-/// A model with the policy in which it must find the bug, and what it says then.
+/// A seeded bug, the model and ring configuration that must detect it, and the text that the failure must contain.
 type Twin = (Bug, fn(Policy), Policy, &'static str);
 
 const QUEUE: Policy = Policy { keeping: Keeping::UntilTaken, capacity: 4, ..BLOCKING };
@@ -293,33 +293,33 @@ const TWINS: [Twin; 7] = [
     (Bug::RingReadsMarksFirst, writers_and_two_groups, BLOCKING, "every value once"),
 ];
 
-/// Executions in which a bug must be found, by each of the two ways.
+/// Number of executions per scheduler within which a seeded bug must be detected.
 const EXECUTIONS_WITH_BUG: usize = 20_000;
-/// Names the place of the twin in the list to the process that is to run it.
+/// Environment variable that passes the mutant's index in `TWINS` to the child process.
 const TWIN: &str = "HEADWATER_SHUTTLE_TWIN";
 
 #[test]
-#[ignore = "fails by design; `every_seeded_bug_is_found` runs it"]
-fn a_model_with_a_seeded_bug() {
-    let twin: usize = std::env::var(TWIN).expect("the twin's place").parse().expect("a place");
+#[ignore = "fails by design; `every_seeded_bug_fails_its_model` runs it"]
+fn run_mutant() {
+    let twin: usize = std::env::var(TWIN).expect("HEADWATER_SHUTTLE_TWIN should be set").parse().expect("the index should be a number");
     let (bug, model, policy, _) = TWINS[twin];
     plant(bug);
     explore(1, EXECUTIONS_WITH_BUG, move || model(policy));
 }
 
-/// In processes of their own, since a deadlock may abort where a destructor takes a lock.
+/// Each mutant runs in its own process, because a deadlock can abort if a destructor takes a lock.
 #[test]
-fn every_seeded_bug_is_found() {
-    let (_crate, module) = module_path!().split_once("::").expect("this module lies in a crate");
+fn every_seeded_bug_fails_its_model() {
+    let (_crate, module) = module_path!().split_once("::").expect("the module path should start with a crate name");
     for (place, (bug, _, _, words)) in TWINS.into_iter().enumerate() {
-        let twin = Command::new(std::env::current_exe().expect("this binary has a path"))
-            .args(["--exact", &format!("{module}::a_model_with_a_seeded_bug"), "--ignored", "--nocapture"])
+        let twin = Command::new(std::env::current_exe().expect("the test binary should have a path"))
+            .args(["--exact", &format!("{module}::run_mutant"), "--ignored", "--nocapture"])
             .env(TWIN, place.to_string())
             .env("RUST_BACKTRACE", "0")
             .output()
-            .expect("this binary runs");
+            .expect("the test binary should start");
         let said = String::from_utf8_lossy(&twin.stderr);
-        assert!(!twin.status.success(), "the model holds with {bug:?} in the code, so it proves nothing of it");
+        assert!(!twin.status.success(), "the model passed with {bug:?} enabled, so it misses that bug");
         assert!(said.contains(words), "{bug:?} made its model fail, but not with {words:?}: {said}");
     }
 }

@@ -1,5 +1,5 @@
-//! A multicast ring under more threads than there are cores: every value once to every group, in its writer's order,
-//! what was missed counted, and nothing leaked. ThreadSanitizer runs these, too (`.ci/thread-sanitizer`).
+//! Stress tests of the multicast ring with more threads than cores. Every group must see each value once and in writer
+//! order, missed values must be counted, and nothing may leak. `.ci/thread-sanitizer` also runs these tests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +18,7 @@ use crate::ring::multicast::writer::Refusal;
 const WRITERS: u64 = 3;
 const EACH: u64 = if cfg!(miri) { 50 } else { 4_000 };
 
-/// A value with an allocation of its own, counted while it lives.
+/// A value that owns a heap allocation and is counted in `alive` until it is dropped.
 struct Value {
     writer: u64,
     number: Box<u64>,
@@ -38,13 +38,14 @@ impl Drop for Value {
     }
 }
 
-/// What one reader saw.
+/// Totals of the values that one reader received.
 #[derive(Default)]
 struct Seen {
     values: u64,
     sum: u64,
     missed: u64,
-    /// What another member gives back comes late; who is alone sees each writer's values in order.
+    /// Whether the reader is its group's only member. Only then is each writer's order guaranteed, because values that
+    /// another member returns arrive late.
     is_alone: bool,
     next: [u64; WRITERS as usize],
 }
@@ -67,7 +68,7 @@ fn joining(group: Option<&str>, is_lossy: bool) -> Joining {
     Joining { group: group.map(Arc::from), start: Start::Latest, is_lossy }
 }
 
-/// Reads to the end: one by one, and in runs.
+/// Reads until the ring is closed, alternating between single values and runs.
 fn read(mut reader: Reader<Value>, keeping: Keeping, is_alone: bool) -> Seen {
     let mut seen = Seen { is_alone, ..Seen::default() };
     loop {
@@ -81,15 +82,16 @@ fn read(mut reader: Reader<Value>, keeping: Keeping, is_alone: bool) -> Seen {
     }
 }
 
-/// Writes one by one and in batches, and ends the ring when the last writer has done so.
+/// Writes `EACH` values, alternating between single values and batches. The ring closes when its last writer is
+/// dropped.
 fn write(ring: &Arc<Ring<Value>>, writer: u64, alive: &Arc<AtomicU64>) {
     let mut values: Vec<Value> = Vec::new();
-    let mut pen = ring.writer(WaitStrategy::Park).expect("there is room for a writer");
+    let mut pen = ring.writer(WaitStrategy::Park).expect("the ring should accept a writer");
     let mut number = 0;
     while number < EACH {
         if number.is_multiple_of(2) {
             while pen.reserve(Deadline::never()) == Err(Refusal::Full) {}
-            assert!(pen.put(Value::new(writer, number, alive)).is_ok(), "nobody closes it");
+            assert!(pen.put(Value::new(writer, number, alive)).is_ok(), "the ring should be open");
             number += 1;
         } else {
             let end = (number + 7).min(EACH);
@@ -100,10 +102,11 @@ fn write(ring: &Arc<Ring<Value>>, writer: u64, alive: &Arc<AtomicU64>) {
     }
 }
 
-/// Runs the threads; each group's readers, and what they saw together.
+/// Runs the writers and readers, and checks what each group received. Each entry of `groups` says whether the group is
+/// lossy and how many members it has.
 fn run(policy: Policy, writers: u64, groups: &[(bool, usize)]) {
     let alive = Arc::new(AtomicU64::new(0));
-    let ring = Arc::new(Ring::new(policy).expect("there is memory for sixteen values"));
+    let ring = Arc::new(Ring::new(policy).expect("allocating 16 slots should succeed"));
     let names: Vec<String> = (0..groups.len()).map(|index| format!("g{index}")).collect();
     let mut readers: Vec<Vec<Reader<Value>>> = Vec::new();
     for (name, (is_lossy, members)) in names.iter().zip(groups) {
@@ -119,8 +122,8 @@ fn run(policy: Policy, writers: u64, groups: &[(bool, usize)]) {
                 members.into_iter().map(|it| scope.spawn(move || read(it, policy.keeping, is_alone))).collect()
             })
             .collect();
-        // All are there before the first is done, or the ring would end too early.
-        let hold = (policy.layout != Layout::Cursor).then(|| ring.writer(WaitStrategy::Park).expect("one more"));
+        // Keep an extra writer until the others finish. Otherwise the ring could close before they have all started.
+        let hold = (policy.layout != Layout::Cursor).then(|| ring.writer(WaitStrategy::Park).expect("an extra writer"));
         let writing: Vec<_> = (0..writers)
             .map(|writer| {
                 let (ring, alive) = (&ring, &alive);
@@ -148,11 +151,11 @@ fn run(policy: Policy, writers: u64, groups: &[(bool, usize)]) {
         }
     }
     drop(ring);
-    assert_eq!(alive.load(Ordering::Relaxed), 0, "every value was dropped once: {policy:?}");
+    assert_eq!(alive.load(Ordering::Relaxed), 0, "every value should be dropped once: {policy:?}");
 }
 
 #[test]
-fn every_group_sees_every_value_once_and_what_it_misses_is_counted() {
+fn each_group_reads_or_counts_every_value_once() {
     for layout in [Layout::Flags, Layout::Stamped, Layout::Cursor] {
         let writers = if layout == Layout::Cursor { 1 } else { WRITERS };
         for on_full in [OnFull::Block, OnFull::Reject, OnFull::DropOldest] {
@@ -165,7 +168,7 @@ fn every_group_sees_every_value_once_and_what_it_misses_is_counted() {
 }
 
 #[test]
-fn what_is_left_of_a_batch_moves_up_and_what_is_put_back_is_first_again() {
+fn vec_input_keeps_unsent_and_put_back_values_in_order() {
     let mut values: Vec<String> = ["a", "b", "c", "d"].map(String::from).to_vec();
     let mut front = Front::new(&mut values);
     let taken = [front.take(), front.take(), front.take()];
