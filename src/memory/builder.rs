@@ -1,4 +1,4 @@
-//! A memory topic or queue to be opened or created.
+//! The builder that opens or creates a memory topic or queue.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -13,8 +13,8 @@ use crate::memory::registry::Directory;
 use crate::memory::topic::Topic;
 use crate::ring::multicast::{Keeping, Layout, Policy};
 
-/// A memory topic or queue to be opened or created. The settings count when it is created; one that is there keeps its
-/// own.
+/// A builder that opens or creates a memory topic or queue. The settings only apply on creation: an existing topic or
+/// queue keeps its own.
 ///
 /// ```
 /// use headwater::{Broker, OnFull};
@@ -23,16 +23,16 @@ use crate::ring::multicast::{Keeping, Layout, Policy};
 /// let ticks = broker.memory_topic::<f64>("ticks").capacity(4096).on_full(OnFull::Reject).create()?;
 /// assert_eq!(broker.memory_topic::<f64>("ticks").open()?.capacity(), 4096);
 ///
-/// let refusal = broker.memory_topic::<String>("ticks").open().unwrap_err();
-/// assert_eq!(refusal.kind(), "wrong_type");
-/// let refusal = broker.memory_topic::<f64>("quotes").capacity(1).create().unwrap_err();
-/// assert_eq!(refusal.to_string(), "capacity = 1 is refused: 2 to 1073741824 values are allowed");
+/// let error = broker.memory_topic::<String>("ticks").open().unwrap_err();
+/// assert_eq!(error.kind(), "wrong_type");
+/// let error = broker.memory_topic::<f64>("quotes").capacity(1).create().unwrap_err();
+/// assert!(error.to_string().contains("2 to 1073741824 values are allowed"));
 /// # Ok(())
 /// # }
 /// ```
 #[must_use = "a builder does nothing until `open`, `create` or `open_or_create`"]
 pub struct Builder<H> {
-    /// Why whoever asks may not have it, if so.
+    /// An error to return instead of opening the topic, if the caller is not allowed to use it.
     refusal: Option<Error>,
     directory: Arc<Directory>,
     name: String,
@@ -46,7 +46,7 @@ pub struct Builder<H> {
     handle: PhantomData<fn() -> H>,
 }
 
-/// Values a memory topic has room for unless it says otherwise.
+/// The default number of slots in a memory topic or queue.
 const CAPACITY_DEFAULT: usize = 1024;
 const CAPACITY_MIN: usize = 2;
 const CAPACITY_MAX: usize = 1 << 30;
@@ -68,68 +68,77 @@ impl<H: Handle> Builder<H> {
         }
     }
 
-    /// How many values there is room for. 2 to 2^30, rounded up to a power of two; default 1024.
+    /// Sets the number of values that the ring can hold: 2 to 2^30, rounded up to a power of two. Default: 1024.
     pub fn capacity(mut self, values: usize) -> Self {
         self.capacity = values;
         self
     }
 
-    /// What happens to a value for which there is no room. Default: [`OnFull::Block`].
+    /// Sets what a send does when the ring is full. Default: [`OnFull::Block`].
     pub fn on_full(mut self, on_full: OnFull) -> Self {
         self.on_full = on_full;
         self
     }
 
-    /// One producer at a time: a second is refused while the first lives. In return a value is published by moving one
-    /// number, and sending is several times as fast.
+    /// Allows only one producer at a time: creating a second one fails while the first exists. In return, sending is
+    /// several times faster, because a value is published with a single store.
     pub fn single_producer(mut self) -> Self {
         self.has_single_producer = true;
         self
     }
 
-    /// How values lie in memory. Default: [`Layout::Dense`](config::Layout::Dense). A topic with a single producer is
-    /// always dense.
+    /// Sets the memory layout of the ring's slots. Default: [`SlotLayout::Dense`](crate::SlotLayout::Dense). A topic
+    /// with a single producer is always dense.
     pub fn layout(mut self, layout: config::Layout) -> Self {
         self.layout = layout;
         self
     }
 
-    /// What threads do while they wait. Default: [`WaitStrategy::Park`].
+    /// Sets whether blocked threads park, yield or spin. Default: [`WaitStrategy::Park`].
     pub fn wait_strategy(mut self, wait: WaitStrategy) -> Self {
         self.wait = wait;
         self
     }
 
-    /// Closes it for good when its last producer leaves, as a channel is; a temporary one, as in
-    /// `topic.producer()?.send(value)?`, counts. Before the first it is open. Without this it stays open for producers
-    /// to come, for as long as there is a handle to make them, or the broker.
+    /// Closes the topic or queue permanently when its last producer is dropped, like a channel. It is open until then,
+    /// including before the first producer is created. A temporary producer, as in `topic.producer()?.send(value)?`,
+    /// counts too.
+    ///
+    /// Without this setting, it stays open for new producers as long as the broker or a handle exists.
     pub fn close_after_producers(mut self) -> Self {
         self.closes_after_producers = true;
         self
     }
 
-    /// Makes it.
+    /// Creates the topic or queue.
     ///
     /// # Errors
-    /// [`Error::TopicExists`]; [`Error::InvalidName`] and [`Error::InvalidConfig`] name the limit; [`Error::Closed`].
+    /// - [`Error::TopicExists`] if an open memory topic or queue has this name.
+    /// - [`Error::InvalidName`] if the name is invalid.
+    /// - [`Error::InvalidConfig`] if the capacity is out of range or cannot be allocated.
+    /// - [`Error::Closed`] if the broker is closed.
     pub fn create(self) -> Result<H> {
         self.find(Want::Create)
     }
 
-    /// Opens one that is there.
+    /// Opens an existing topic or queue.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], also if it was closed; [`Error::WrongType`] if it has other values, or is a queue and
-    /// not a topic; [`Error::InvalidConfig`] for a setting outside its limits, though it would not be used;
-    /// [`Error::InvalidName`], [`Error::Closed`].
+    /// - [`Error::UnknownTopic`] if it does not exist or has been closed.
+    /// - [`Error::WrongType`] if it has another value type, or if a queue is opened as a topic or the reverse.
+    /// - [`Error::InvalidConfig`] if the capacity is out of range, even though opening does not use it.
+    /// - [`Error::InvalidName`] if the name is invalid.
+    /// - [`Error::Closed`] if the broker is closed.
     pub fn open(self) -> Result<H> {
         self.find(Want::Open)
     }
 
-    /// Opens it, or makes it. Settings of one that is there are not compared.
+    /// Opens the topic or queue, or creates it if it does not exist. The settings of an existing one are not compared
+    /// with this builder's.
     ///
     /// # Errors
-    /// As [`open`](Self::open) and [`create`](Self::create), but for those that say whether it is there.
+    /// The errors of [`open`](Self::open) and [`create`](Self::create), except [`Error::UnknownTopic`] and
+    /// [`Error::TopicExists`].
     pub fn open_or_create(self) -> Result<H> {
         self.find(Want::OpenOrCreate)
     }
@@ -143,7 +152,7 @@ impl<H: Handle> Builder<H> {
         let policy = self.policy()?;
         let make = |name| {
             Channel::new(name, policy, self.wait)
-                .ok_or_else(|| self.refuse("there is no memory for so many of these values"))
+                .ok_or_else(|| self.refuse("there is no memory for this many values; use a smaller capacity"))
         };
         directory.open::<H>(name, want, make).map(H::new)
     }
@@ -176,7 +185,8 @@ impl<H: Handle> Builder<H> {
 }
 
 impl<T: Send + Sync + 'static> Builder<Topic<T>> {
-    /// How long a value is kept. Default: [`Keep::UntilOverwritten`].
+    /// Sets how long the topic keeps a value before dropping it. Default:
+    /// [`MemoryRetention::UntilOverwritten`](crate::MemoryRetention::UntilOverwritten).
     pub fn keep(mut self, keep: Keep) -> Self {
         self.keep = keep;
         self

@@ -1,4 +1,4 @@
-//! A ring with its topic's name: what the handles of a topic share.
+//! The state that all handles of a memory topic or queue share.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use crate::common::config::WaitStrategy;
 use crate::common::types::TopicName;
 use crate::ring::multicast::{Policy, Ring};
 
-/// Cheap to clone.
+/// A ring together with its topic's name and wait strategy. Cloning it is cheap.
 #[derive(Debug)]
 pub(super) struct Channel<T> {
     pub(super) name: TopicName,
@@ -16,7 +16,7 @@ pub(super) struct Channel<T> {
 }
 
 impl<T> Channel<T> {
-    /// `None` if there is not so much memory.
+    /// Creates a channel with an empty ring. Returns `None` if the ring cannot be allocated.
     pub(super) fn new(name: TopicName, policy: Policy, wait: WaitStrategy) -> Option<Self> {
         let ring = Arc::new(Ring::new(policy)?);
         let source = Arc::new(Source(Arc::clone(&ring)));
@@ -24,7 +24,7 @@ impl<T> Channel<T> {
     }
 
     pub(super) fn capacity(&self) -> usize {
-        usize::try_from(self.ring.capacity()).expect("a ring lies in memory")
+        usize::try_from(self.ring.capacity()).expect("the capacity of an allocated ring fits in usize")
     }
 }
 
@@ -35,8 +35,8 @@ impl<T> Clone for Channel<T> {
     }
 }
 
-/// Held by everybody through whom a value may still come: topics, producers, and the broker. The last one closes the
-/// ring, so that nobody waits for what cannot come.
+/// A guard that closes the ring when dropped. Everything that can still send shares it: topic handles, producers and
+/// the broker. Consumers therefore never wait for a value that cannot arrive.
 #[derive(Debug)]
 pub(super) struct Source<T>(Arc<Ring<T>>);
 

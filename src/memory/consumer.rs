@@ -1,4 +1,4 @@
-//! Reads a memory topic, alone or as a member of a group.
+//! Consumers of a memory topic, either standalone or in a group.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,30 +12,32 @@ use crate::memory::topic::Topic;
 use crate::platform::time::Deadline;
 use crate::ring::multicast::{Joining, Reader, Start, Stop};
 
-/// Values that [`Consumer::poll`] takes from a shared group at once, at most.
+/// Maximum number of values that [`Consumer::poll`] claims from a shared group at once.
 const POLL_MAX: u64 = 32;
 
 impl<T> Topic<T> {
-    /// A consumer alone: it sees every value that is sent from now on, and with the default policy holds senders back
-    /// when it is a whole ring behind.
+    /// Creates a standalone consumer, which sees every value that is sent from now on. With the default
+    /// [`OnFull`](crate::OnFull) policy, producers block when the consumer lags by the topic's whole capacity.
     pub fn consumer(&self) -> Consumer<T> {
         self.consumer_builder().join()
     }
 
-    /// A consumer alone, to be set up.
+    /// Returns a builder for a standalone consumer.
     pub fn consumer_builder(&self) -> ConsumerBuilder<T> {
         ConsumerBuilder::new(&self.0, None)
     }
 
-    /// A member of a group, which is made if it is not there: the group sees every value, its members share them. A new
-    /// group begins with the next value that is sent, unless it is told otherwise, and it ends with its last member.
-    /// Any text is a name; groups of memory topics have nothing to do with those of topics in the directory.
+    /// Returns a builder for a member of the group `name`. Joining creates the group if it does not exist.
+    ///
+    /// The group sees every value, and each value goes to one member. By default, a new group starts at the next value
+    /// that is sent. The group is removed when its last member is dropped. Any string is a valid name. These groups are
+    /// unrelated to the consumer groups of durable topics.
     pub fn group(&self, name: &str) -> ConsumerBuilder<T> {
         ConsumerBuilder::new(&self.0, Some(name.into()))
     }
 }
 
-/// A consumer of a memory topic, to be set up.
+/// A builder for a [`Consumer`] of a memory topic.
 #[must_use = "a builder does nothing until `join`"]
 pub struct ConsumerBuilder<T> {
     channel: Channel<T>,
@@ -49,35 +51,44 @@ impl<T> ConsumerBuilder<T> {
         Self { channel: channel.clone(), joining, prefetch: 1 }
     }
 
-    /// Begins with the oldest value that is still there. That leaves out up to a quarter of a full ring, which
-    /// producers may be about to overwrite, but nothing that a group has still to read. A group that is there goes on
-    /// where it is.
+    /// Starts a new group at the oldest value that the ring still retains. Has no effect if the group already exists.
+    ///
+    /// This can exclude up to a quarter of a full ring, which producers may be about to overwrite. It never excludes a
+    /// value that another group has yet to read.
     pub fn from_oldest(mut self) -> Self {
         self.joining.start = Start::Oldest;
         self
     }
 
-    /// Holds nobody back: where the ring is full, the group misses its oldest values and hears how many
-    /// ([`Lagged`]). A group that is there stays as its first member made it, whether that was lossy or not:
-    /// [`Consumer::is_lossy`] says what it is.
+    /// Makes a new group lossy. When the ring is full, the group misses its oldest values instead of blocking
+    /// producers, and receives [`Lagged`] with their number.
+    ///
+    /// An existing group keeps the setting of its first member. Use [`Consumer::is_lossy`] to check it.
     pub fn lossy(mut self) -> Self {
         self.joining.is_lossy = true;
         self
     }
 
-    /// How many values this member takes from its group at a time, at most, when it receives one by one. 1, the
-    /// default, shares the work evenly however long a value takes; more is faster where values are quick, but what a
-    /// busy member has taken waits for it, until it leaves or the topic is closed: at the end, what a member has taken
-    /// ahead goes to whoever asks. 0 counts as 1. Without effect for a consumer alone, and for a lossy group, which
-    /// must not hold what it does not read.
+    /// Sets the maximum number of values that this member claims from its group at once when it receives single values.
+    /// The default is 1, and 0 counts as 1.
+    ///
+    /// With 1, work is spread evenly, however long each value takes. A larger number is faster if values are processed
+    /// quickly, but other members cannot read the prefetched values until this member is dropped or the topic is
+    /// closed.
+    ///
+    /// This has no effect on a standalone consumer. It also has none on a lossy group, because prefetched values could
+    /// not be dropped.
     #[doc(alias = "max.poll.records")]
     pub fn prefetch(mut self, values: usize) -> Self {
         self.prefetch = values;
         self
     }
 
-    /// Joins. On a closed topic, too: with [`from_oldest`](Self::from_oldest) the consumer finds what is still there
-    /// and then the end, without it the end. The first to join looks through the marks of the whole ring, once.
+    /// Joins the group and returns the consumer.
+    ///
+    /// This also works on a closed topic. With [`from_oldest`](Self::from_oldest), a new group then reads the retained
+    /// values before it gets [`RecvError::Closed`]. Otherwise it gets `Closed` immediately. The first consumer to join
+    /// may scan the whole ring once to find its start position.
     pub fn join(self) -> Consumer<T> {
         let Self { channel, joining, prefetch } = self;
         let reader = channel.ring.reader(&joining, channel.wait);
@@ -91,9 +102,10 @@ impl<T> fmt::Debug for ConsumerBuilder<T> {
     }
 }
 
-/// Reads a memory topic. `Send`; dropping it leaves its group, and gives back what it had not read. Another member
-/// reads that next, and so after values that are younger: order is kept within what a member takes at once, not between
-/// members.
+/// A consumer of a memory topic. It is `Send`, so it can move to another thread or task.
+///
+/// Dropping a consumer leaves its group and returns its prefetched values. Another member reads those next, possibly
+/// after newer values. Order is guaranteed within the values that a member claims at once, but not between members.
 ///
 /// ```
 /// use headwater::Broker;
@@ -105,10 +117,10 @@ impl<T> fmt::Debug for ConsumerBuilder<T> {
 /// assert_eq!(reader.try_recv(), Ok(None));
 ///
 /// names.producer()?.send_batch(&mut vec!["a".into(), "bc".into(), "def".into()])?;
-/// assert_eq!(reader.recv(), Ok("a".to_owned())); // a clone
-/// assert_eq!(reader.recv_with(|name| name.len()), Ok(2)); // or a look
+/// assert_eq!(reader.recv(), Ok("a".to_owned())); // clones the value
+/// assert_eq!(reader.recv_with(|name| name.len()), Ok(2)); // borrows the value
 /// let mut lengths = 0;
-/// assert_eq!(reader.poll(Duration::ZERO, |name| lengths += name.len()), Ok(1)); // at all that is there
+/// assert_eq!(reader.poll(Duration::ZERO, |name| lengths += name.len()), Ok(1)); // borrows all available values
 /// assert_eq!(lengths, 3);
 /// # Ok(())
 /// # }
@@ -120,54 +132,60 @@ pub struct Consumer<T> {
 }
 
 impl<T> Consumer<T> {
-    /// The topic's name.
+    /// Returns the topic's name.
     pub fn topic(&self) -> &TopicName {
         &self.topic
     }
 
-    /// How many values this consumer's group has still to read, those included that members have taken ahead. Takes the
-    /// lock that joining and leaving take.
+    /// Returns the number of values that this consumer's group has yet to read, including prefetched ones. This briefly
+    /// takes the lock that joining and leaving use.
     pub fn lag(&self) -> u64 {
         self.reader.lag()
     }
 
-    /// How many values the group has missed, all together.
+    /// Returns the total number of values that were dropped before this consumer's group read them.
     pub fn missed(&self) -> u64 {
         self.reader.missed()
     }
 
-    /// Whether the group is made to miss values rather than hold a full ring back: as its first member said, or since
-    /// the topic drops its oldest.
+    /// Returns whether the group misses values instead of blocking producers when the ring is full. A group is lossy if
+    /// its first member requested it, or if the topic uses [`OnFull::DropOldest`](crate::OnFull::DropOldest).
     pub fn is_lossy(&self) -> bool {
         self.reader.is_lossy()
     }
 
-    /// The place of the next value among all that were ever sent, as far as it is known: members of a group share.
+    /// Returns the position of this consumer's next value, counting all values ever sent from 0. In a shared group this
+    /// is an estimate, because another member may claim that value first.
     pub fn position(&self) -> u64 {
         self.reader.position()
     }
 }
 
 impl<T: Sync> Consumer<T> {
-    /// Waits for the next value and lends it to `f`. A panic in `f` counts the value as read. An `f` that sends to the
-    /// same topic, when that is full and waits for this consumer, waits for itself; as does one that, at the end of a
-    /// closed topic, waits for a value as another member of the same group.
+    /// Blocks until the next value is available, and calls `f` with a reference to it. If `f` panics, the value counts
+    /// as read.
+    ///
+    /// `f` deadlocks if it does a blocking send to the same topic while the topic is full and waiting for this
+    /// consumer. It also deadlocks if it blocks on another member of the same group at the end of a closed topic.
     ///
     /// # Errors
-    /// [`RecvError::Lagged`] before the first value behind a gap, [`RecvError::Closed`] at the end.
+    /// - [`RecvError::Lagged`] if the group missed values. The next call continues after the gap.
+    /// - [`RecvError::Closed`] if the topic is closed and the group has read all of its values.
     #[inline(always)]
     pub fn recv_with<R>(&mut self, f: impl FnOnce(&T) -> R) -> Result<R, RecvError> {
         for_ever(self.reader.wait(self.prefetch, Deadline::never()))?;
         Ok(self.reader.read(f))
     }
 
-    /// Lends to `f` what is there, a run of up to 256 values (of a shared group: this member's part of up to 32; of a
-    /// lossy group: one, since what is held cannot be dropped), and says how many: the fastest way to read. Where
-    /// nothing is there it waits at most `timeout`; 0 is the answer if nothing came. A panic in `f` counts the value as
-    /// read and leaves the rest to the next call.
+    /// Calls `f` with a reference to each available value, and returns their number. This is the fastest way to read.
+    ///
+    /// If no value is available, this blocks for up to `timeout` and returns 0 if none arrives. One call reads at most
+    /// 256 values. A member of a shared group reads its share, at most 32. A lossy group reads one value per call,
+    /// because claimed values cannot be dropped. If `f` panics, the current value counts as read, and the next call
+    /// continues with the rest.
     ///
     /// # Errors
-    /// As [`recv_with`](Self::recv_with).
+    /// [`RecvError::Lagged`] if the group missed values, or [`RecvError::Closed`] if the topic is closed and drained.
     pub fn poll(&mut self, timeout: Duration, f: impl FnMut(&T)) -> Result<usize, RecvError> {
         if !wait_many(&mut self.reader, POLL_MAX, timeout)? {
             return Ok(0);
@@ -175,10 +193,11 @@ impl<T: Sync> Consumer<T> {
         Ok(as_usize(self.reader.visit(u64::MAX, f)))
     }
 
-    /// As [`poll`](Self::poll), for a task, without a timeout. Cancelling it loses nothing.
+    /// Waits asynchronously for at least one value, and then reads like [`poll`](Self::poll). This is cancel-safe:
+    /// dropping the future loses no value.
     ///
     /// # Errors
-    /// As [`recv_with`](Self::recv_with).
+    /// [`RecvError::Lagged`] if the group missed values, or [`RecvError::Closed`] if the topic is closed and drained.
     pub async fn poll_async(&mut self, f: impl FnMut(&T)) -> Result<usize, RecvError> {
         self.reader.wait_async(POLL_MAX).await?;
         Ok(as_usize(self.reader.visit(u64::MAX, f)))
@@ -186,19 +205,19 @@ impl<T: Sync> Consumer<T> {
 }
 
 impl<T: Clone + Sync> Consumer<T> {
-    /// Waits for the next value and clones it.
+    /// Blocks until the next value is available, and returns a clone of it.
     ///
     /// # Errors
-    /// As [`recv_with`](Self::recv_with).
+    /// [`RecvError::Lagged`] if the group missed values, or [`RecvError::Closed`] if the topic is closed and drained.
     #[inline(always)]
     pub fn recv(&mut self) -> Result<T, RecvError> {
         self.recv_with(T::clone)
     }
 
-    /// The next value, if it is there.
+    /// Returns a clone of the next value, or `None` if no value is available. Does not block.
     ///
     /// # Errors
-    /// As [`recv_with`](Self::recv_with).
+    /// [`RecvError::Lagged`] if the group missed values, or [`RecvError::Closed`] if the topic is closed and drained.
     #[inline(always)]
     pub fn try_recv(&mut self) -> Result<Option<T>, RecvError> {
         match self.reader.ready(self.prefetch) {
@@ -208,19 +227,20 @@ impl<T: Clone + Sync> Consumer<T> {
         Ok(Some(self.reader.read(T::clone)))
     }
 
-    /// As [`recv`](Self::recv); `None` if no value came in time.
+    /// Blocks for up to `timeout` and returns a clone of the next value, or `None` if no value arrives in time.
     ///
     /// # Errors
-    /// As [`recv_with`](Self::recv_with).
+    /// [`RecvError::Lagged`] if the group missed values, or [`RecvError::Closed`] if the topic is closed and drained.
     pub fn recv_timeout(&mut self, timeout: Duration) -> Result<Option<T>, RecvError> {
         let is_there = wait_many(&mut self.reader, self.prefetch, timeout)?;
         Ok(is_there.then(|| self.reader.read(T::clone)))
     }
 
-    /// Adds up to `max` values to `values` and says how many; waits for the first at most `timeout`.
+    /// Appends clones of up to `max` values to `values`, and returns their number. Blocks for up to `timeout` for the
+    /// first value, and returns 0 if none arrives.
     ///
     /// # Errors
-    /// As [`recv_with`](Self::recv_with).
+    /// [`RecvError::Lagged`] if the group missed values, or [`RecvError::Closed`] if the topic is closed and drained.
     pub fn recv_batch(&mut self, values: &mut Vec<T>, max: usize, timeout: Duration) -> Result<usize, RecvError> {
         let max = max as u64;
         if max == 0 || !wait_many(&mut self.reader, max, timeout)? {
@@ -229,11 +249,11 @@ impl<T: Clone + Sync> Consumer<T> {
         Ok(as_usize(self.reader.visit(max, |value| values.push(value.clone()))))
     }
 
-    /// As [`recv_batch`](Self::recv_batch), for a task, without a timeout. Cancelling it loses nothing: it adds no
-    /// value until it is ready.
+    /// Waits asynchronously for at least one value, appends clones of up to `max` values to `values`, and returns their
+    /// number. This is cancel-safe: no value is consumed until the future completes.
     ///
     /// # Errors
-    /// As [`recv_with`](Self::recv_with).
+    /// [`RecvError::Lagged`] if the group missed values, or [`RecvError::Closed`] if the topic is closed and drained.
     pub async fn recv_batch_async(&mut self, values: &mut Vec<T>, max: usize) -> Result<usize, RecvError> {
         let max = max as u64;
         if max == 0 {
@@ -243,38 +263,42 @@ impl<T: Clone + Sync> Consumer<T> {
         Ok(as_usize(self.reader.visit(max, |value| values.push(value.clone()))))
     }
 
-    /// As [`recv`](Self::recv), for a task. Cancelling it loses nothing: it owns no value until it is ready.
+    /// Waits asynchronously for the next value, and returns a clone of it. This is cancel-safe: no value is consumed
+    /// until the future completes.
     ///
     /// # Errors
-    /// As [`recv_with`](Self::recv_with).
+    /// [`RecvError::Lagged`] if the group missed values, or [`RecvError::Closed`] if the topic is closed and drained.
     pub async fn recv_async(&mut self) -> Result<T, RecvError> {
         self.reader.wait_async(self.prefetch).await?;
         Ok(self.reader.read(T::clone))
     }
 
-    /// The same for who polls by hand, or makes a stream of it: the waker of the last pending call is woken.
+    /// Polls for a clone of the next value, for use in a manual `Future` or `Stream` implementation. Only the waker of
+    /// the most recent pending call is woken.
     ///
     /// # Errors
-    /// As [`recv_with`](Self::recv_with).
+    /// [`RecvError::Lagged`] if the group missed values, or [`RecvError::Closed`] if the topic is closed and drained.
     pub fn poll_recv(&mut self, cx: &mut Context<'_>) -> Poll<Result<T, RecvError>> {
         ready!(self.reader.poll_ready(cx, self.prefetch))?;
         Poll::Ready(Ok(self.reader.read(T::clone)))
     }
 
-    /// Values until the topic is closed, waiting for each; [`Lagged`] where some were missed.
+    /// Returns an iterator that blocks for each value and ends when the topic is closed and drained. It yields
+    /// [`Lagged`] where the group missed values.
     pub fn iter(&mut self) -> Iter<'_, T> {
         Iter(self)
     }
 
-    /// Values for as long as one is there.
+    /// Returns a non-blocking iterator that ends as soon as no value is available. It yields [`Lagged`] where the group
+    /// missed values.
     pub fn try_iter(&mut self) -> TryIter<'_, T> {
         TryIter(self)
     }
 }
 
-/// Whether a value came in time.
+/// Blocks for up to `timeout` until `reader` has a value, and returns whether it has one.
 pub(super) fn wait_many<T>(reader: &mut Reader<T>, max: u64, timeout: Duration) -> Result<bool, RecvError> {
-    // A clock that is not needed is not asked.
+    // Only read the clock if it is necessary to wait.
     let answer = match reader.ready(max) {
         None if !timeout.is_zero() => reader.wait(max, Deadline::after(timeout)),
         answer => answer,
@@ -283,14 +307,14 @@ pub(super) fn wait_many<T>(reader: &mut Reader<T>, max: u64, timeout: Duration) 
     Ok(answer.is_some())
 }
 
-/// The answer of a wait that has no deadline.
+/// Converts the result of a wait without a deadline, which cannot time out.
 #[inline(always)]
 pub(super) fn for_ever(answer: Option<Result<(), Stop>>) -> Result<(), RecvError> {
-    answer.expect("a wait without a deadline ends with an answer").map_err(RecvError::from)
+    answer.expect("a wait without a deadline cannot time out").map_err(RecvError::from)
 }
 
 pub(super) fn as_usize(count: u64) -> usize {
-    usize::try_from(count).expect("no more values than lie in memory")
+    usize::try_from(count).expect("a count of values in memory fits in usize")
 }
 
 impl<T> fmt::Debug for Consumer<T> {
@@ -299,7 +323,7 @@ impl<T> fmt::Debug for Consumer<T> {
     }
 }
 
-/// Values of a [`Consumer`] until the end; see [`Consumer::iter`].
+/// A blocking iterator over the values of a [`Consumer`], created by [`Consumer::iter`].
 pub struct Iter<'a, T>(&'a mut Consumer<T>);
 
 impl<T: Clone + Sync> Iterator for Iter<'_, T> {
@@ -310,7 +334,7 @@ impl<T: Clone + Sync> Iterator for Iter<'_, T> {
     }
 }
 
-/// Values of a [`Consumer`] for as long as one is there; see [`Consumer::try_iter`].
+/// A non-blocking iterator over the available values of a [`Consumer`], created by [`Consumer::try_iter`].
 pub struct TryIter<'a, T>(&'a mut Consumer<T>);
 
 impl<T: Clone + Sync> Iterator for TryIter<'_, T> {
@@ -321,7 +345,7 @@ impl<T: Clone + Sync> Iterator for TryIter<'_, T> {
     }
 }
 
-/// Ends when the topic is closed. Feature `stream`.
+/// A stream of the topic's values, which ends when the topic is closed and drained. Requires the `stream` feature.
 #[cfg(feature = "stream")]
 impl<T: Clone + Sync> futures_core::Stream for Consumer<T> {
     type Item = Result<T, Lagged>;

@@ -1,4 +1,4 @@
-//! What a memory topic or queue refuses, and what a reader missed.
+//! Errors from sending to and receiving from memory topics and queues.
 
 use std::fmt;
 
@@ -6,17 +6,16 @@ use crate::common::error::Error;
 use crate::common::types::TopicName;
 use crate::ring::multicast::{Refusal, Stop};
 
-/// Why a memory topic or queue did not take a value.
+// The messages apply to topics and queues alike, so they avoid the word "topic".
+/// The reason why a memory topic or queue rejected a value.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refused {
-    /// There is no room, and the policy or the deadline says not to wait.
-    #[error(
-        "the ring of {0} is full, and its oldest value is still to be read: reading on, or a larger capacity, lets senders go on"
-    )]
+    /// The topic or queue is full, and the call could not wait or timed out.
+    #[error("the ring buffer of {0} is full; retry after its consumers catch up, or increase its capacity")]
     Full(TopicName),
-    /// The topic or queue was closed.
-    #[error("the ring of {0} is closed and takes no more values")]
+    /// The topic or queue is closed.
+    #[error("the ring buffer of {0} is closed and accepts no more values")]
     Closed(TopicName),
 }
 
@@ -28,12 +27,12 @@ impl Refused {
         }
     }
 
-    /// There was no room.
+    /// Returns whether the send failed because the topic was full.
     pub fn is_full(&self) -> bool {
         matches!(self, Self::Full(_))
     }
 
-    /// The topic was closed; nothing more will get in.
+    /// Returns whether the send failed because the topic is closed. All later sends will fail too.
     pub fn is_closed(&self) -> bool {
         matches!(self, Self::Closed(_))
     }
@@ -48,29 +47,31 @@ impl From<Refused> for Error {
     }
 }
 
-/// A value that was not sent, with the reason. `?` turns it into an [`Error`], and drops the value; into a boxed error
-/// that is `Send + Sync`, or one of a crate that asks for that, it goes only where the value does: write
-/// `.map_err(headwater::Error::from)?` for a queue of jobs.
+/// A failed send, with the unsent value and the reason.
+///
+/// `?` converts this into an [`Error`] and drops the value. Converting it into `Box<dyn Error + Send + Sync>` or a
+/// similar type requires `T: Send + Sync`. For other values, such as boxed closures, write
+/// `.map_err(headwater::Error::from)?`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SendError<T> {
-    /// The value.
+    /// The value that was not sent.
     pub value: T,
-    /// The reason.
+    /// The reason why the value was rejected.
     pub refused: Refused,
 }
 
 impl<T> SendError<T> {
-    /// The value.
+    /// Returns the value that was not sent.
     pub fn into_inner(self) -> T {
         self.value
     }
 
-    /// There was no room.
+    /// Returns whether the send failed because the topic was full.
     pub fn is_full(&self) -> bool {
         self.refused.is_full()
     }
 
-    /// The topic was closed; nothing more will get in.
+    /// Returns whether the send failed because the topic is closed. All later sends will fail too.
     pub fn is_closed(&self) -> bool {
         self.refused.is_closed()
     }
@@ -96,13 +97,13 @@ impl<T> From<SendError<T>> for Error {
     }
 }
 
-/// Values of a slice that were not sent, with the reason. `?` turns it into an [`Error`].
+/// A failed send of a slice, with the number of sent values and the reason. `?` converts it into an [`Error`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{sent} values of the slice were sent, the rest was not: {refused}")]
+#[error("sent only {sent} values of the slice: {refused}")]
 pub struct SendSliceError {
-    /// How many were sent: the rest of the slice begins there.
+    /// The number of values that were sent, which is also the index of the first unsent value.
     pub sent: usize,
-    /// The reason.
+    /// The reason why the remaining values were rejected.
     pub refused: Refused,
 }
 
@@ -111,12 +112,12 @@ impl SendSliceError {
         Self { sent, refused }
     }
 
-    /// There was no room for the rest.
+    /// Returns whether the send stopped because the topic was full.
     pub fn is_full(&self) -> bool {
         self.refused.is_full()
     }
 
-    /// The topic was closed; nothing more will get in.
+    /// Returns whether the send stopped because the topic is closed. All later sends will fail too.
     pub fn is_closed(&self) -> bool {
         self.refused.is_closed()
     }
@@ -128,11 +129,11 @@ impl From<SendSliceError> for Error {
     }
 }
 
-/// So many values were dropped before this reader's group came to them. The next read goes on behind the gap.
+/// A gap in a group's values: they were dropped before the group read them. The next read continues after the gap.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{missed} values were dropped before this group read them")]
 pub struct Lagged {
-    /// How many, exactly. Each is told to one member of the group, once.
+    /// The exact number of missed values. Each missed value is reported once, to one member of the group.
     pub missed: u64,
 }
 
@@ -142,19 +143,21 @@ impl From<Lagged> for Error {
     }
 }
 
-/// Why there is no value. It does not name the topic: it is the end of a loop more often than a failure, and the
-/// consumer that says it has the name. A loop is to know both, so there will not be a third.
+/// The reason why a consumer of a memory topic or queue received no value.
+///
+/// The error does not name the topic, because it usually just ends a receive loop, and the consumer has the name. The
+/// enum is exhaustive, so that such a loop can handle both cases.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RecvError {
-    /// The group missed some. It is no end: reading goes on behind the gap.
+    /// The group missed some values. This is not fatal: the next read continues after the gap.
     #[error(transparent)]
     Lagged(#[from] Lagged),
-    /// The topic or queue is closed, and this group has read all that was in it; no other member holds any of it.
-    #[error("the ring is closed, and all of it was read")]
+    /// The topic or queue is closed, and the group has read all of its values. No other member still holds any.
+    #[error("the ring buffer is closed, and all of its values have been read")]
     Closed,
 }
 
-/// The answer of a reader, as an iterator or stream says it: the end is the end.
+/// Converts a receive result into an iterator or stream item. `Closed` becomes `None`.
 pub(super) fn item<T>(answer: Result<T, RecvError>) -> Option<Result<T, Lagged>> {
     match answer {
         Ok(value) => Some(Ok(value)),
@@ -164,7 +167,7 @@ pub(super) fn item<T>(answer: Result<T, RecvError>) -> Option<Result<T, Lagged>>
 }
 
 impl RecvError {
-    /// Nothing more will come.
+    /// Returns whether the topic or queue is closed and drained, so that no more values will arrive.
     pub fn is_closed(&self) -> bool {
         matches!(self, Self::Closed)
     }
@@ -183,7 +186,7 @@ impl From<RecvError> for Error {
     fn from(error: RecvError) -> Self {
         match error {
             RecvError::Lagged(lagged) => lagged.into(),
-            RecvError::Closed => Self::Closed { what: "the ring that was read" },
+            RecvError::Closed => Self::Closed { what: "the ring buffer" },
         }
     }
 }

@@ -1,14 +1,14 @@
-//! What a builder opens: a topic or a queue, and what the two have in common.
+//! The trait and methods that the handles of memory topics and queues have in common.
 
-/// What a [`Builder`](crate::memory::Builder) opens: a [`Topic`](crate::memory::Topic) or a
-/// [`Queue`](crate::memory::Queue).
+/// A handle that a [`Builder`](crate::memory::Builder) can open: a [`Topic`](crate::memory::Topic) or a
+/// [`Queue`](crate::memory::Queue). This trait is sealed.
 pub trait Handle: sealed::Sealed + 'static {}
 
 pub(super) mod sealed {
     use crate::memory::channel::Channel;
 
-    /// Keeps [`Handle`](super::Handle) to this crate.
-    #[allow(unreachable_pub, private_interfaces, reason = "a public trait's parent that nobody can name")]
+    /// A supertrait that prevents other crates from implementing [`Handle`](super::Handle).
+    #[allow(unreachable_pub, private_interfaces, reason = "other crates cannot name this sealed supertrait")]
     pub trait Sealed: Sized {
         type Value: Send + 'static;
         const TAKES: bool;
@@ -16,31 +16,34 @@ pub(super) mod sealed {
     }
 }
 
-/// What is the same for a topic and for a queue: each is a channel, `values` says of what, with a face.
+/// Implements the common methods and traits for a newtype around `Channel`. `values` gives the bounds on the value
+/// type, and `takes` is `true` for a queue.
 macro_rules! impl_handle {
     ($handle:ident, $path:literal, values: [$($bounds:tt)+], takes: $takes:literal) => {
         impl<T> $handle<T> {
-            /// Its name.
+            /// Returns the name of the topic or queue.
             pub fn name(&self) -> &TopicName {
                 &self.0.name
             }
 
-            /// How many values there is room for.
+            /// Returns the number of slots in the ring, which is a power of two.
             pub fn capacity(&self) -> usize {
                 self.0.capacity()
             }
 
-            /// Ends it: nothing more gets in, what is in can be read. The name is free again.
+            /// Closes the topic or queue. Later sends fail, but consumers can still read the remaining values. Blocked
+            /// producers and consumers wake up, and the name can be reused.
             pub fn close(&self) {
                 self.0.ring.close();
             }
 
-            /// Whether it was closed.
+            /// Returns whether the topic or queue is closed.
             pub fn is_closed(&self) -> bool {
                 self.0.ring.is_closed()
             }
 
-            /// How it stands at this moment. Takes a lock that joining, leaving and a full ring take, too.
+            /// Returns the current metrics. This briefly takes the lock that joining, leaving and sending to a full
+            /// ring also use.
             pub fn metrics(&self) -> Metrics {
                 self.0.metrics()
             }

@@ -1,43 +1,45 @@
-//! How a memory topic or queue stands.
+//! Metrics of memory topics and queues.
 
 use std::time::Duration;
 
 use crate::memory::channel::Channel;
 
-/// What a memory topic or queue has done since it was created, and where it stands. Counted without cost to those who
-/// send and receive: the figures are differences of positions, or come from paths that wait anyway.
+/// A snapshot of the metrics of a memory topic or queue. Totals count from its creation.
+///
+/// Collecting them adds no cost to sending or receiving: they are computed from positions, or updated on slow paths
+/// only.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct Metrics {
-    /// Values sent.
+    /// Total number of values sent.
     pub sent: u64,
-    /// Values between the slowest group and the end; without a group, those that are kept for who begins with the
-    /// oldest.
+    /// Number of values that the slowest group has not read. Without a group, the number of retained values that a new
+    /// group could read.
     pub depth: u64,
-    /// How long senders have waited for room, all together.
+    /// Total time that producers have waited for a free slot.
     #[cfg_attr(feature = "json", serde(serialize_with = "crate::platform::counter::seconds"))]
     pub blocked: Duration,
-    /// Live producers.
+    /// Current number of producers.
     pub producers: usize,
-    /// Live groups, in no order; a consumer alone is a group without a name.
+    /// Metrics of each current group, in no particular order. A standalone consumer appears as a group without a name.
     pub groups: Vec<GroupMetrics>,
 }
 
-/// How a group of a memory topic stands.
+/// A snapshot of the metrics of one group of a memory topic or queue.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct GroupMetrics {
-    /// Its name; `None` for a consumer alone, and for a queue's group.
+    /// The group's name, or `None` for a standalone consumer and for a queue's group.
     pub name: Option<String>,
-    /// Live members.
+    /// Current number of members.
     pub members: usize,
-    /// Values that no member has read, those included that members have taken ahead.
+    /// Number of values that no member has read, including prefetched ones.
     pub lag: u64,
-    /// Values that it missed.
+    /// Total number of values that were dropped before the group read them.
     pub dropped: u64,
-    /// Whether it is made to miss values rather than hold a full ring back.
+    /// Whether the group misses values instead of blocking producers when the ring is full.
     pub is_lossy: bool,
 }
 

@@ -1,9 +1,11 @@
-//! Memory topics: typed values between the threads and tasks of one process, through a lock-free ring.
+//! Memory topics: typed values passed between the threads and tasks of one process through a lock-free ring buffer.
 //!
-//! A [`Topic`] holds the last `capacity` values that its producers sent. Every *group* of consumers sees every value;
-//! the members of a group share them. A consumer made by [`Topic::consumer`] is a group of its own. A [`Queue`] is a
-//! topic with exactly one group, whose members take the values out: nothing is cloned, and nothing waits unread in
-//! vain, since the group is there from the beginning.
+//! A [`Topic`] holds the last `capacity` values that its producers sent. Every *group* of consumers sees every value,
+//! and the members of a group divide the values among themselves. A standalone consumer, created by
+//! [`Topic::consumer`], is a group of its own.
+//!
+//! A [`Queue`] is a topic with exactly one group, whose members take ownership of the values, so nothing is cloned.
+//! That group exists from the start, so a queue keeps values that are sent before the first consumer joins.
 //!
 //! ```
 //! use headwater::{Broker, memory::RecvError};
@@ -12,7 +14,7 @@
 //! let broker = Broker::in_memory()?;
 //! let ticks = broker.memory_topic::<u32>("ticks").capacity(1024).open_or_create()?;
 //! let mut screen = ticks.consumer(); // sees every value
-//! let mut workers = [ticks.group("workers").join(), ticks.group("workers").join()]; // share every value
+//! let mut workers = [ticks.group("workers").join(), ticks.group("workers").join()]; // divide the values
 //!
 //! let mut feed = ticks.producer()?;
 //! feed.send(101)?;
@@ -28,19 +30,22 @@
 //! # }
 //! ```
 //!
-//! # Where a reader begins
+//! # Start position
 //!
-//! A consumer sees what is sent after it joined, so join before you send: without a group nothing waits, and values are
-//! overwritten. [`from_oldest`](ConsumerBuilder::from_oldest) begins with what the ring still holds. A group lives
-//! while it has members; what the last one had not read is gone for it. A queue keeps everything until it is taken.
-//! `recv` clones; `recv_with` and `poll` lend.
+//! A new group sees the values that are sent after it joins, so create consumers before you send. A topic without a
+//! group never applies backpressure and overwrites its oldest values. [`from_oldest`](ConsumerBuilder::from_oldest)
+//! starts a group at the oldest value that the ring still holds. A queue keeps every value until it is taken.
 //!
-//! # When a reader is slow
+//! `recv` clones each value. `recv_with` and `poll` pass a reference to a callback instead.
 //!
-//! [`OnFull`](crate::OnFull) says what happens when the ring is full, that is, when the slowest group has not read the
-//! value whose place is needed: the sender waits (the default), the value comes back, or the oldest goes. A single
-//! group can be made [lossy](ConsumerBuilder::lossy): it holds nobody back, misses the oldest values instead, and hears
-//! exactly how many, before the next one:
+//! # Slow consumers and backpressure
+//!
+//! The ring is full when the slowest group has not yet read the value in the slot that the next send needs.
+//! [`OnFull`](crate::OnFull) selects what happens then: the producer blocks (the default), the send fails and returns
+//! the value, or the oldest value is dropped.
+//!
+//! You can also make a single group [lossy](ConsumerBuilder::lossy). A lossy group does not block producers. It misses
+//! its oldest values instead, and receives the exact number of missed values before the next value:
 //!
 //! ```
 //! # use headwater::{Broker, memory::{Lagged, RecvError}};
@@ -50,71 +55,85 @@
 //! let mut screen = ticks.consumer_builder().lossy().join();
 //! let mut feed = ticks.producer()?;
 //! for tick in 0..20 {
-//!     feed.send(tick)?; // never waits for the screen
+//!     feed.send(tick)?; // does not block on the lossy consumer
 //! }
-//! let Err(RecvError::Lagged(Lagged { missed })) = screen.recv() else { panic!("20 values in a ring of 16") };
+//! let Err(RecvError::Lagged(Lagged { missed })) = screen.recv() else { panic!("20 values cannot fit in 16 slots") };
 //! assert!(missed >= 4);
-//! assert_eq!(screen.recv(), Ok(missed as u32)); // and it goes on behind the gap
+//! assert_eq!(screen.recv(), Ok(missed as u32)); // reading continues after the gap
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! A value that is being lent ([`poll`](Consumer::poll), [`recv_with`](Consumer::recv_with)) is not overwritten while
-//! the visitor runs. If it is the oldest of a full ring, senders wait for the visitor, and
-//! [`try_send`](Producer::try_send) refuses, whatever the policy: also with
-//! [`OnFull::DropOldest`](crate::OnFull::DropOldest). So a lossy group that must hold nobody back takes copies:
-//! [`recv`](Consumer::recv) and its like hold a value for as long as its `clone` takes. A visitor that sends to its own
-//! full topic waits for itself.
+//! A value that a callback of [`poll`](Consumer::poll) or [`recv_with`](Consumer::recv_with) is borrowing cannot be
+//! overwritten. If it is the oldest value of a full ring, producers block until the callback returns, and
+//! [`try_send`](Producer::try_send) fails. This applies even with [`OnFull::DropOldest`](crate::OnFull::DropOldest). A
+//! lossy group that must not delay producers should therefore use [`recv`](Consumer::recv) or its variants, which hold
+//! a value only while they clone it. A callback that does a blocking send to its own full topic deadlocks.
 //!
-//! # When readers leave
+//! # When consumers leave
 //!
-//! What a member had taken ahead and not read when it leaves goes to the others of its group, who read it next. So they
-//! may read it after values that are younger: order is kept for a consumer alone, and among the values that a member
-//! takes from its group by itself.
+//! When a member is dropped, its prefetched but unread values go back to the group, and other members read them next.
+//! Those members may already have read newer values. Order is therefore only guaranteed for a standalone consumer, and
+//! among the values that a member claims itself rather than takes over from another member.
 //!
-//! A group lives for as long as it has members; the last one takes its position along. A topic without a group
-//! overwrites its oldest values, so that it always holds the latest; [`from_oldest`](ConsumerBuilder::from_oldest)
-//! begins with what is still there. A queue's group stays: what nobody takes stays in the queue, until it is full.
+//! A group exists only while it has members. When the last member leaves, the group's position is lost, along with its
+//! claim on unread values. A topic without a group always holds the latest values, which a new group can read with
+//! [`from_oldest`](ConsumerBuilder::from_oldest). A queue's group is permanent: values accumulate until the queue is
+//! full.
 //!
 //! # When a producer stalls or leaves
 //!
-//! No code of yours runs between the claim of a place and its publication ([`send_with`](Producer::send_with) makes the
-//! value before), so a producer can only stall there if its thread is off its core, for as long as that lasts; values
-//! of others behind it wait. Room that a producer has taken for its next values counts as used until it sends or
-//! leaves: at most 64 places, and a sixteenth of the ring for the first producer, less for each that follows. With
-//! [`OnFull::Reject`](crate::OnFull::Reject) nobody takes any ahead, so "full" is exact.
+//! No user code runs between claiming a slot and publishing it. Even [`send_with`](Producer::send_with) constructs the
+//! value first. A producer can therefore only stall there if its thread is preempted. Until it runs again, consumers
+//! cannot read later values from other producers.
+//!
+//! A producer reserves slots for its next values in advance. They count as used until it sends or is dropped. With
+//! multiple producers, each reserves at most 64 slots: up to a sixteenth of the ring for the first producer, and less
+//! for each later one. With [`OnFull::Reject`](crate::OnFull::Reject), producers reserve nothing in advance, so "full"
+//! is exact.
 //!
 //! # When values are dropped
 //!
-//! A value is dropped by the producer that overwrites it, after its own value is published; a panic in that drop comes
-//! out of a `send` that has taken place. (Where making room drops values, in a queue that drops its oldest and with
-//! [`Keep::UntilConsumed`](crate::Keep::UntilConsumed), it comes out of a `send` that has not.) With `UntilConsumed` it
-//! is dropped when the last group has read it, by whoever notices. A queue's values are their taker's. The rest goes
-//! with the last handle of the topic; broker included.
+//! - By default, the producer that overwrites a value drops it, after publishing its own value. If that destructor
+//!   panics, `send` panics, but the new value has been sent.
+//! - With [`MemoryRetention::UntilConsumed`](crate::MemoryRetention::UntilConsumed), a value is dropped once the last
+//!   group has read it, by the first consumer or producer that notices.
+//! - In a queue, the consumer that takes a value owns it.
+//! - A producer may drop values to free slots, with `UntilConsumed` or in a queue that drops its oldest values. If such
+//!   a destructor panics, `send` panics, and the new value has not been sent.
+//! - The remaining values are dropped with the topic's last handle, including the one that the broker holds.
 //!
-//! # In tasks: what is cancel-safe
+//! # Cancel safety
 //!
-//! Everything is: [`recv_async`](Consumer::recv_async) and its like own no value until they are ready, so a future that
-//! is dropped loses none, and a wake-up is never used up by a future that was dropped. A dropped
-//! [`send_async`](Producer::send_async) has not sent, and its value goes with it;
-//! [`reserve_async`](Producer::reserve_async) waits without one. A dropped
-//! [`send_batch_async`](Producer::send_batch_async) or [`send_slice_async`](Producer::send_slice_async) has sent some,
-//! and the rest is where it was.
+//! [`recv_async`](Consumer::recv_async) and the other async receive methods are cancel-safe. They own no value until
+//! they complete, so dropping the future loses no value. A dropped future never uses up another task's wake-up.
+//!
+//! Cancelling a send leaves the topic consistent:
+//! - A cancelled [`send_async`](Producer::send_async) has sent nothing, and its value is dropped with the future. To
+//!   keep the value, wait with [`reserve_async`](Producer::reserve_async) instead.
+//! - A cancelled [`send_batch_async`](Producer::send_batch_async) or [`send_slice_async`](Producer::send_slice_async)
+//!   may have sent a prefix of the values. The rest remain in the argument.
 //!
 //! # Closing
 //!
-//! [`Topic::close`], [`Broker::close`](crate::Broker::close), where it was asked for the last producer's leaving, and
-//! the end of the last through whom a value could come (broker, topic handles, producers): nothing more gets in, what
-//! is in can be read, then readers hear [`RecvError::Closed`]. A value whose `send` returned `Ok` is read by every
-//! group that was there; one that came too late comes back.
+//! A topic or queue closes in any of these cases:
+//! - You call [`Topic::close`], [`Queue::close`] or [`Broker::close`](crate::Broker::close).
+//! - Its last producer is dropped, and it was created with [`close_after_producers`](Builder::close_after_producers).
+//! - Nothing can send to it any more, because the broker, all topic handles and all producers have been dropped.
 //!
-//! At the end nobody waits for a member that does not read on: what it has [taken ahead](ConsumerBuilder::prefetch)
-//! goes to whoever asks. It is waited for only while it is busy: in the middle of a call that reads, or of a visitor.
+//! After that, sends fail. Consumers read the remaining values and then receive [`RecvError::Closed`]. A value whose
+//! `send` returned `Ok` remains readable by every group that existed at the time. A send that loses the race with
+//! closing returns its value.
 //!
-//! # Where it comes from
+//! An idle member cannot delay the end of a closed topic: other members take over its
+//! [prefetched](ConsumerBuilder::prefetch) values. They only wait for a member that is in the middle of a receive call
+//! or a callback.
 //!
-//! The ring is the LMAX Disruptor's idea (values stay in place, readers have positions), with groups, credit instead of
-//! a claim strategy, and a waiter list instead of a lock. Its invariants stand at the head of `ring::multicast`.
+//! # Design
+//!
+//! The ring follows the LMAX Disruptor: values stay in place, and readers track positions. It adds groups, uses credit
+//! instead of a claim strategy, and uses a waiter list instead of a lock. The invariants are documented in the source
+//! of `ring::multicast`.
 
 mod error;
 mod channel;

@@ -1,4 +1,4 @@
-//! Sends values to a memory topic or queue.
+//! The producer of a memory topic or queue.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use crate::memory::topic::Topic;
 use crate::platform::time::Deadline;
 use crate::ring::multicast::{Copies, Front, Refusal, Source, Writer};
 
-/// Sends values to a memory topic or queue, in order. `Send`; make one for each thread.
+/// A producer that sends values to a memory topic or queue, in order. It is `Send`. Create one for each thread or task.
 ///
-/// It is not `Clone`, since a clone cannot be refused, and a second producer can: by a topic that was made for a
-/// [single one](crate::memory::Builder::single_producer), or that is closed. [`try_clone`](Self::try_clone) says so.
+/// It is not `Clone`, because creating another producer fails if the topic is closed or allows only a [single
+/// producer](crate::memory::Builder::single_producer). Use [`try_clone`](Self::try_clone) instead.
 ///
 /// ```
 /// use headwater::{Broker, OnFull};
@@ -27,9 +27,9 @@ use crate::ring::multicast::{Copies, Front, Refusal, Source, Writer};
 /// let mut feed = ticks.producer()?;
 /// feed.send(1)?;
 /// feed.send(2)?;
-/// let refused = feed.send(3).unwrap_err();
-/// assert!(refused.is_full());
-/// assert_eq!(refused.into_inner(), 3);
+/// let error = feed.send(3).unwrap_err();
+/// assert!(error.is_full());
+/// assert_eq!(error.into_inner(), 3);
 /// assert_eq!(screen.recv(), Ok(1));
 /// feed.send(3)?;
 /// # Ok(())
@@ -38,26 +38,29 @@ use crate::ring::multicast::{Copies, Front, Refusal, Source, Writer};
 pub struct Producer<T> {
     writer: Writer<T>,
     on_full: OnFull,
-    /// Keeps the topic open, too.
+    /// The topic's shared state. Holding it also keeps the topic from closing when its other handles are dropped.
     channel: Channel<T>,
 }
 
 impl<T> Topic<T> {
-    /// A producer.
+    /// Creates a producer for this topic.
     ///
     /// # Errors
-    /// [`Error::ProducerInUse`] if the topic has a [single producer](crate::memory::Builder::single_producer) and it is
-    /// alive; [`Error::TopicClosed`].
+    /// - [`Error::ProducerInUse`] if the topic allows only a [single producer](crate::memory::Builder::single_producer)
+    ///   and already has one.
+    /// - [`Error::TopicClosed`] if the topic is closed.
     pub fn producer(&self) -> Result<Producer<T>> {
         Producer::new(&self.0)
     }
 }
 
 impl<T> Queue<T> {
-    /// A producer.
+    /// Creates a producer for this queue.
     ///
     /// # Errors
-    /// As [`Topic::producer`].
+    /// - [`Error::ProducerInUse`] if the queue allows only a [single producer](crate::memory::Builder::single_producer)
+    ///   and already has one.
+    /// - [`Error::TopicClosed`] if the queue is closed.
     pub fn producer(&self) -> Result<Producer<T>> {
         Producer::new(&self.0)
     }
@@ -73,48 +76,49 @@ impl<T> Producer<T> {
         Ok(Self { writer, on_full: channel.ring.on_full(), channel: channel.clone() })
     }
 
-    /// Another producer of the same topic or queue.
+    /// Creates another producer for the same topic or queue.
     ///
     /// # Errors
-    /// As [`Topic::producer`].
+    /// [`Error::ProducerInUse`] if the topic allows only a single producer, or [`Error::TopicClosed`] if it is closed.
     pub fn try_clone(&self) -> Result<Self> {
         Self::new(&self.channel)
     }
 
-    /// The name of the topic or queue.
+    /// Returns the name of the topic or queue.
     pub fn topic(&self) -> &TopicName {
         &self.channel.name
     }
 
-    /// Whether it was closed, so that nothing more gets in.
+    /// Returns whether the topic or queue is closed, in which case every send fails.
     pub fn is_closed(&self) -> bool {
         self.channel.ring.is_closed()
     }
 
-    /// Sends without waiting.
+    /// Sends a value without blocking.
     ///
     /// # Errors
-    /// The value comes back if there is no room for it, or the topic is closed. A topic that drops its oldest values
-    /// has no room only while the oldest is lent to a reader, or its sender is at work on it.
+    /// Returns the value in the error if the topic is full or closed. With [`OnFull::DropOldest`], the topic is only
+    /// full while a consumer is reading the oldest value or a producer is still writing it.
     #[inline(always)]
     pub fn try_send(&mut self, value: T) -> Result<(), SendError<T>> {
         if self.writer.has_credit() { self.put(value) } else { self.try_send_slowly(value) }
     }
 
-    /// Sends, and does what the topic says when it is full: waits until there is room, gives the value back, or drops
-    /// the oldest.
+    /// Sends a value. If the topic is full, its [`OnFull`] policy applies: this call blocks until a slot is free,
+    /// fails, or drops the oldest value.
     ///
     /// # Errors
-    /// The value comes back if the topic is closed, or full and [`OnFull::Reject`].
+    /// Returns the value in the error if the topic is closed, or if it is full and uses [`OnFull::Reject`].
     #[inline(always)]
     pub fn send(&mut self, value: T) -> Result<(), SendError<T>> {
         if self.writer.has_credit() { self.put(value) } else { self.send_slowly(value) }
     }
 
-    /// As [`send`](Self::send), waiting at most `timeout`.
+    /// Sends a value like [`send`](Self::send), but blocks for at most `timeout`.
     ///
     /// # Errors
-    /// As [`send`](Self::send); full, if there was no room in time.
+    /// Returns the value in the error if the topic is closed or is still full after `timeout`. With [`OnFull::Reject`],
+    /// a full topic fails immediately.
     pub fn send_timeout(&mut self, value: T, timeout: Duration) -> Result<(), SendError<T>> {
         match self.try_send(value) {
             Err(SendError { value, refused: Refused::Full(_) }) if !timeout.is_zero() => {
@@ -125,74 +129,88 @@ impl<T> Producer<T> {
         }
     }
 
-    /// As [`send`](Self::send), making the value only once there is room for it. A panic in `make` has sent nothing,
-    /// and readers never wait for it.
+    /// Reserves a slot, blocking like [`send`](Self::send), and then sends the value that `make` returns. Consumers
+    /// never wait for `make`. If it panics, nothing is sent.
     ///
     /// # Errors
-    /// As [`send`](Self::send); the value was not made, or, if the topic was closed meanwhile, it is dropped.
+    /// Fails if the topic is closed, or if it is full and uses [`OnFull::Reject`]. Either `make` was not called, or the
+    /// topic was closed before the value was published and the value is dropped.
     #[inline]
     pub fn send_with(&mut self, make: impl FnOnce() -> T) -> Result<(), Refused> {
         self.reserve(Deadline::never()).map_err(|refusal| self.refused(refusal))?;
         Permit(self).send(make()).map_err(|error| error.refused)
     }
 
-    /// As [`send_with`](Self::send_with), without waiting.
+    /// Sends the value that `make` returns if a slot is free. Does not block.
     ///
     /// # Errors
-    /// As [`try_send`](Self::try_send), the value not made.
+    /// Fails if the topic is full or closed. Either `make` was not called, or the topic was closed before the value was
+    /// published and the value is dropped.
     pub fn try_send_with(&mut self, make: impl FnOnce() -> T) -> Result<(), Refused> {
         self.writer.try_reserve().map_err(|refusal| self.refused(refusal))?;
         Permit(self).send(make()).map_err(|error| error.refused)
     }
 
-    /// Sends all values, in order, taking them from the front: what is not sent stays in `values`. One claim and one
-    /// look for sleepers for as many as there is room for: for small values several times as fast as one by one.
+    /// Sends all values in order, removing them from the front of `values`. If the topic is full, its [`OnFull`] policy
+    /// applies, so this call may block.
+    ///
+    /// All values that fit share one claim and one wake-up check. For small values, that is several times faster than
+    /// sending them individually.
     ///
     /// # Errors
-    /// As [`send`](Self::send). Those before the refused one were sent.
+    /// Fails if the topic is closed, or if it is full and uses [`OnFull::Reject`]. A prefix may have been sent, and the
+    /// unsent values remain in `values`.
     pub fn send_batch(&mut self, values: &mut Vec<T>) -> Result<(), Refused> {
         self.put_all(&mut Front::new(values), Deadline::never())
     }
 
-    /// As [`send_batch`](Self::send_batch), as far as it goes without waiting; how many were sent.
+    /// Sends as many values from the front of `values` as fit without blocking, and returns their number. The unsent
+    /// values remain in `values`.
     ///
     /// # Errors
-    /// Full, if none was sent; closed, with all that was not sent still in `values`.
+    /// Fails if the topic is so full that no value was sent, or if it is closed.
     pub fn try_send_batch(&mut self, values: &mut Vec<T>) -> Result<usize, Refused> {
         self.writer.try_put_all(&mut Front::new(values)).map_err(|refusal| self.refused(refusal))
     }
 
-    /// As [`send_batch`](Self::send_batch), waiting at most `timeout`, all together.
+    /// Sends all values like [`send_batch`](Self::send_batch), but blocks for at most `timeout` in total.
     ///
     /// # Errors
-    /// As [`send_batch`](Self::send_batch); full, if there was no room for all of them in time.
+    /// Fails if the topic is closed, or if not all values fit within `timeout`. With [`OnFull::Reject`], a full topic
+    /// fails immediately. The unsent values remain in `values`.
     pub fn send_batch_timeout(&mut self, values: &mut Vec<T>, timeout: Duration) -> Result<(), Refused> {
         self.put_all(&mut Front::new(values), Deadline::after(timeout))
     }
 
-    /// As [`send_batch`](Self::send_batch), for a task. Dropped before it is ready, it has sent some from the front;
-    /// the rest is in `values`.
+    /// Sends all values like [`send_batch`](Self::send_batch), but waits asynchronously while the topic is full.
+    ///
+    /// If the future is cancelled, a prefix may have been sent, and the unsent values remain in `values`.
     ///
     /// # Errors
-    /// As [`send_batch`](Self::send_batch).
+    /// Fails if the topic is closed, or if it is full and uses [`OnFull::Reject`]. The unsent values remain in
+    /// `values`.
     pub async fn send_batch_async(&mut self, values: &mut Vec<T>) -> Result<(), Refused> {
         self.put_all_async(&mut Front::new(values)).await
     }
 
-    /// As [`send`](Self::send), for a task. Dropped before it is ready, it has sent nothing, and the value goes with
-    /// it; [`reserve_async`](Self::reserve_async) waits without a value.
+    /// Sends a value like [`send`](Self::send), but waits asynchronously while the topic is full.
+    ///
+    /// If the future is cancelled, nothing is sent and the value is dropped. To keep the value, use
+    /// [`reserve_async`](Self::reserve_async).
     ///
     /// # Errors
-    /// As [`send`](Self::send).
+    /// Returns the value in the error if the topic is closed, or if it is full and uses [`OnFull::Reject`].
     pub async fn send_async(&mut self, value: T) -> Result<(), SendError<T>> {
         let reserved = self.reserved_async().await;
         self.put_reserved(value, reserved)
     }
 
-    /// Waits for room for one value, in a task. Dropped before it is ready, it leaves nothing behind.
+    /// Waits asynchronously for a free slot, and returns a [`Permit`] to send one value. This is cancel-safe: a dropped
+    /// future reserves nothing.
     ///
     /// # Errors
-    /// As [`send`](Self::send).
+    /// Fails if the topic is full and uses [`OnFull::Reject`]. A closed topic is reported either here or by
+    /// [`Permit::send`].
     pub async fn reserve_async(&mut self) -> Result<Permit<'_, T>, Refused> {
         match self.reserved_async().await {
             Ok(()) => Ok(Permit(self)),
@@ -232,7 +250,7 @@ impl<T> Producer<T> {
         self.writer.put(value).map_err(|value| self.refuse(value, Refusal::Closed))
     }
 
-    /// Puts a value in if there is room for it.
+    /// Sends the value if the reservation succeeded. Otherwise returns the value with the reservation's error.
     #[inline]
     fn put_reserved(&mut self, value: T, reserved: Result<(), Refusal>) -> Result<(), SendError<T>> {
         match reserved {
@@ -257,7 +275,7 @@ impl<T> Producer<T> {
         settled.map_err(|refusal| self.refused(refusal))
     }
 
-    /// All of them, without waiting.
+    /// Sends all values without blocking, and fails with `Full` if any remain.
     fn try_put_all(&mut self, values: &mut impl Source<T>) -> Result<(), Refusal> {
         self.writer.try_put_all(values)?;
         if values.len() == 0 { Ok(()) } else { Err(Refusal::Full) }
@@ -275,37 +293,44 @@ impl<T> Producer<T> {
 }
 
 impl<T: Copy> Producer<T> {
-    /// As [`send_batch`](Self::send_batch), for values that are copied: how many were sent comes with the refusal.
+    /// Sends copies of all values in order. If the topic is full, its [`OnFull`] policy applies, so this call may
+    /// block.
     ///
     /// # Errors
-    /// As [`send_batch`](Self::send_batch), with the number of those that were sent: the rest begins there.
+    /// Fails if the topic is closed, or if it is full and uses [`OnFull::Reject`]. [`SendSliceError::sent`] is the
+    /// index of the first unsent value.
     pub fn send_slice(&mut self, values: &[T]) -> Result<(), SendSliceError> {
         self.put_slice(values, Deadline::never())
     }
 
-    /// As [`send_slice`](Self::send_slice), as far as it goes without waiting; how many were sent.
+    /// Sends copies of as many values as fit without blocking, and returns their number.
     ///
     /// # Errors
-    /// Full, if none was sent; closed, with the number of those that were.
+    /// Fails if the topic is so full that no value was sent, or if it is closed. [`SendSliceError::sent`] is the index
+    /// of the first unsent value.
     pub fn try_send_slice(&mut self, values: &[T]) -> Result<usize, SendSliceError> {
         let mut rest = values;
         let settled = self.writer.try_put_all(&mut Copies::new(&mut rest));
         settled.map_err(|refusal| SendSliceError::new(values.len() - rest.len(), self.refused(refusal)))
     }
 
-    /// As [`send_slice`](Self::send_slice), waiting at most `timeout`, all together.
+    /// Sends copies of all values like [`send_slice`](Self::send_slice), but blocks for at most `timeout` in total.
     ///
     /// # Errors
-    /// As [`send_slice`](Self::send_slice); full, if there was no room for all of them in time.
+    /// Fails if the topic is closed, or if not all values fit within `timeout`. With [`OnFull::Reject`], a full topic
+    /// fails immediately. [`SendSliceError::sent`] is the index of the first unsent value.
     pub fn send_slice_timeout(&mut self, values: &[T], timeout: Duration) -> Result<(), SendSliceError> {
         self.put_slice(values, Deadline::after(timeout))
     }
 
-    /// As [`send_slice`](Self::send_slice), for a task. It moves the beginning of `values` on, so whether it was
-    /// refused or dropped before it was ready: what is left there was not sent.
+    /// Sends copies of all values like [`send_slice`](Self::send_slice), but waits asynchronously while the topic is
+    /// full.
+    ///
+    /// This advances `values` past the sent values. After an error or a cancellation, `values` is exactly the unsent
+    /// rest.
     ///
     /// # Errors
-    /// As [`send_batch`](Self::send_batch).
+    /// Fails if the topic is closed, or if it is full and uses [`OnFull::Reject`].
     pub async fn send_slice_async(&mut self, values: &mut &[T]) -> Result<(), Refused> {
         self.put_all_async(&mut Copies::new(values)).await
     }
@@ -323,15 +348,17 @@ impl<T> fmt::Debug for Producer<T> {
     }
 }
 
-/// Room for one value, from [`Producer::reserve_async`]. Dropped unused, the room is there for others again, or, where
-/// producers take room ahead, for this one's next value.
+/// A reserved slot for one value, returned by [`Producer::reserve_async`].
+///
+/// Dropping an unused permit releases the slot to other producers. A producer that reserves slots in advance keeps it
+/// for its next value instead.
 pub struct Permit<'a, T>(&'a mut Producer<T>);
 
 impl<T> Permit<'_, T> {
-    /// Sends the value; there is room for it.
+    /// Sends a value into the reserved slot. Does not block.
     ///
     /// # Errors
-    /// The value comes back if the topic was closed meanwhile.
+    /// Returns the value in the error if the topic has been closed.
     pub fn send(self, value: T) -> Result<(), SendError<T>> {
         self.0.put(value)
     }

@@ -1,4 +1,4 @@
-//! A memory queue: a topic with one group, whose members take the values out.
+//! Memory queues: topics with one group, whose members take ownership of the values.
 
 use std::fmt;
 
@@ -8,10 +8,10 @@ use crate::memory::handle::sealed::Sealed;
 use crate::memory::handle::{Handle, impl_handle};
 use crate::memory::metrics::Metrics;
 
-/// A memory queue: every value goes to one consumer, by value. Cheap to clone, usable from any thread.
+/// A handle to a memory queue, which moves each value to one consumer. It is cheap to clone and usable from any thread.
 ///
-/// It has one group, for as long as it lives: what is sent before the first consumer comes waits for it, and when it is
-/// full, [`OnFull`](crate::OnFull) holds with or without consumers. Values need be neither `Clone` nor `Sync`.
+/// A queue has one permanent group, so it keeps values that are sent before the first consumer joins. When it is full,
+/// [`OnFull`](crate::OnFull) applies whether or not there are consumers. Values do not need to be `Clone` or `Sync`.
 ///
 /// ```
 /// use headwater::Broker;

@@ -1,4 +1,4 @@
-//! Takes values out of a memory queue.
+//! The consumer of a memory queue.
 
 use std::fmt;
 use std::task::{Context, Poll, ready};
@@ -12,14 +12,16 @@ use crate::platform::time::Deadline;
 use crate::ring::multicast::{Joining, Reader, Start};
 
 impl<T> Queue<T> {
-    /// A consumer; all consumers of a queue share its values.
+    /// Creates a consumer. Each value in the queue goes to one of its consumers.
     pub fn consumer(&self) -> QueueConsumer<T> {
         self.consumer_with_prefetch(1)
     }
 
-    /// A consumer that takes up to so many values on itself at a time; see
-    /// [`ConsumerBuilder::prefetch`](crate::memory::ConsumerBuilder::prefetch). Whatever a consumer has taken ahead
-    /// when another one comes goes back to the queue; one that has the queue to itself takes as many as there are.
+    /// Creates a consumer that claims up to `values` values at a time; see
+    /// [`ConsumerBuilder::prefetch`](crate::memory::ConsumerBuilder::prefetch).
+    ///
+    /// A queue's only consumer claims up to 256 available values, regardless of this setting. Whenever a consumer
+    /// joins, the other consumers' prefetched values go back to the queue.
     pub fn consumer_with_prefetch(&self, values: usize) -> QueueConsumer<T> {
         let joining = Joining { group: None, start: Start::Oldest, is_lossy: false };
         let reader = self.0.ring.reader(&joining, self.0.wait);
@@ -27,8 +29,10 @@ impl<T> Queue<T> {
     }
 }
 
-/// Takes values out of a memory queue. `Send`; what it has taken on itself and not handed out goes to the others when
-/// it is dropped, who may have taken younger ones before.
+/// A consumer that takes ownership of values from a memory queue. It is `Send`, so it can move to another thread or
+/// task.
+///
+/// Dropping it returns its prefetched values to the queue. Other consumers may then receive them after newer values.
 pub struct QueueConsumer<T> {
     reader: Reader<T>,
     prefetch: u64,
@@ -36,26 +40,27 @@ pub struct QueueConsumer<T> {
 }
 
 impl<T> QueueConsumer<T> {
-    /// The queue's name.
+    /// Returns the queue's name.
     pub fn queue(&self) -> &TopicName {
         &self.queue
     }
 
-    /// Waits for the next value and takes it.
+    /// Blocks until a value is available, and takes it.
     ///
     /// # Errors
-    /// [`RecvError::Closed`] when the queue is closed and empty; [`RecvError::Lagged`] where the queue drops its
-    /// oldest.
+    /// - [`RecvError::Closed`] if the queue is closed and empty.
+    /// - [`RecvError::Lagged`] if the queue uses [`OnFull::DropOldest`](crate::OnFull::DropOldest) and has dropped
+    ///   values. The next call continues after the gap.
     #[inline]
     pub fn take(&mut self) -> Result<T, RecvError> {
         for_ever(self.reader.wait(self.prefetch, Deadline::never()))?;
         Ok(self.reader.take())
     }
 
-    /// The next value, if it is there.
+    /// Takes the next value, or returns `None` if no value is available. Does not block.
     ///
     /// # Errors
-    /// As [`take`](Self::take).
+    /// [`RecvError::Closed`] if the queue is closed and empty, or [`RecvError::Lagged`] if it has dropped values.
     #[inline]
     pub fn try_take(&mut self) -> Result<Option<T>, RecvError> {
         match self.reader.ready(self.prefetch) {
@@ -65,19 +70,20 @@ impl<T> QueueConsumer<T> {
         Ok(Some(self.reader.take()))
     }
 
-    /// As [`take`](Self::take); `None` if no value came in time.
+    /// Blocks for up to `timeout` and takes the next value, or returns `None` if no value arrives in time.
     ///
     /// # Errors
-    /// As [`take`](Self::take).
+    /// [`RecvError::Closed`] if the queue is closed and empty, or [`RecvError::Lagged`] if it has dropped values.
     pub fn take_timeout(&mut self, timeout: Duration) -> Result<Option<T>, RecvError> {
         let is_there = wait_many(&mut self.reader, self.prefetch, timeout)?;
         Ok(is_there.then(|| self.reader.take()))
     }
 
-    /// Adds up to `max` values to `values` and says how many; waits for the first at most `timeout`.
+    /// Moves up to `max` values to the end of `values`, and returns their number. Blocks for up to `timeout` for the
+    /// first value, and returns 0 if none arrives.
     ///
     /// # Errors
-    /// As [`take`](Self::take).
+    /// [`RecvError::Closed`] if the queue is closed and empty, or [`RecvError::Lagged`] if it has dropped values.
     pub fn take_batch(&mut self, values: &mut Vec<T>, max: usize, timeout: Duration) -> Result<usize, RecvError> {
         let max = max as u64;
         if max == 0 || !wait_many(&mut self.reader, max, timeout)? {
@@ -86,11 +92,11 @@ impl<T> QueueConsumer<T> {
         Ok(self.reader.take_many(max, values))
     }
 
-    /// As [`take_batch`](Self::take_batch), for a task, without a timeout. Cancelling it loses nothing: it takes no
-    /// value until it is ready.
+    /// Waits asynchronously for at least one value, moves up to `max` values to the end of `values`, and returns their
+    /// number. This is cancel-safe: no value is taken until the future completes.
     ///
     /// # Errors
-    /// As [`take`](Self::take).
+    /// [`RecvError::Closed`] if the queue is closed and empty, or [`RecvError::Lagged`] if it has dropped values.
     pub async fn take_batch_async(&mut self, values: &mut Vec<T>, max: usize) -> Result<usize, RecvError> {
         let max = max as u64;
         if max == 0 {
@@ -100,36 +106,39 @@ impl<T> QueueConsumer<T> {
         Ok(self.reader.take_many(max, values))
     }
 
-    /// As [`take`](Self::take), for a task. Cancelling it loses nothing: it owns no value until it is ready.
+    /// Waits asynchronously for a value, and takes it. This is cancel-safe: no value is taken until the future
+    /// completes.
     ///
     /// # Errors
-    /// As [`take`](Self::take).
+    /// [`RecvError::Closed`] if the queue is closed and empty, or [`RecvError::Lagged`] if it has dropped values.
     pub async fn take_async(&mut self) -> Result<T, RecvError> {
         self.reader.wait_async(self.prefetch).await?;
         Ok(self.reader.take())
     }
 
-    /// The same for who polls by hand: the waker of the last pending call is woken.
+    /// Polls for the next value, for use in a manual `Future` or `Stream` implementation. Only the waker of the most
+    /// recent pending call is woken.
     ///
     /// # Errors
-    /// As [`take`](Self::take).
+    /// [`RecvError::Closed`] if the queue is closed and empty, or [`RecvError::Lagged`] if it has dropped values.
     pub fn poll_take(&mut self, cx: &mut Context<'_>) -> Poll<Result<T, RecvError>> {
         ready!(self.reader.poll_ready(cx, self.prefetch))?;
         Poll::Ready(Ok(self.reader.take()))
     }
 
-    /// Values until the queue is closed, waiting for each. What a queue that drops its oldest has dropped is passed
-    /// over; [`Queue::metrics`] counts it.
+    /// Returns an iterator that blocks for each value and ends when the queue is closed and empty. It does not report
+    /// values that a full queue dropped; [`Queue::metrics`] counts them.
     pub fn iter(&mut self) -> QueueIter<'_, T> {
         QueueIter(self)
     }
 
-    /// Values for as long as one is there; the same is passed over.
+    /// Returns a non-blocking iterator that ends as soon as no value is available. It does not report values that a
+    /// full queue dropped; [`Queue::metrics`] counts them.
     pub fn try_iter(&mut self) -> QueueTryIter<'_, T> {
         QueueTryIter(self)
     }
 
-    /// How many values are in the queue, those included that consumers have taken on themselves.
+    /// Returns the number of values in the queue, including those that consumers have prefetched.
     pub fn lag(&self) -> u64 {
         self.reader.lag()
     }
@@ -141,7 +150,7 @@ impl<T> fmt::Debug for QueueConsumer<T> {
     }
 }
 
-/// Values of a [`QueueConsumer`] until the end; see [`QueueConsumer::iter`].
+/// A blocking iterator over the values of a [`QueueConsumer`], created by [`QueueConsumer::iter`].
 pub struct QueueIter<'a, T>(&'a mut QueueConsumer<T>);
 
 impl<T> Iterator for QueueIter<'_, T> {
@@ -156,7 +165,7 @@ impl<T> Iterator for QueueIter<'_, T> {
     }
 }
 
-/// Values of a [`QueueConsumer`] for as long as one is there; see [`QueueConsumer::try_iter`].
+/// A non-blocking iterator over the available values of a [`QueueConsumer`], created by [`QueueConsumer::try_iter`].
 pub struct QueueTryIter<'a, T>(&'a mut QueueConsumer<T>);
 
 impl<T> Iterator for QueueTryIter<'_, T> {
@@ -171,8 +180,8 @@ impl<T> Iterator for QueueTryIter<'_, T> {
     }
 }
 
-/// Ends when the queue is closed and empty; what was dropped is passed over, as by [`QueueConsumer::iter`]. Feature
-/// `stream`.
+/// A stream of the queue's values, which ends when the queue is closed and empty. Like [`QueueConsumer::iter`], it does
+/// not report dropped values. Requires the `stream` feature.
 #[cfg(feature = "stream")]
 impl<T> futures_core::Stream for QueueConsumer<T> {
     type Item = T;

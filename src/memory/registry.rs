@@ -1,4 +1,4 @@
-//! A broker's memory topics by name.
+//! The registry of a broker's memory topics and queues.
 
 use std::any::{Any, TypeId, type_name};
 use std::collections::BTreeMap;
@@ -12,10 +12,10 @@ use crate::memory::handle::Handle;
 use crate::memory::metrics::Metrics;
 use crate::platform::sync::plain::Mutex;
 
-/// What is there, and of which type.
+/// A broker's memory topics and queues by name, with their types.
 #[derive(Default)]
 pub(crate) struct Directory {
-    /// Guards itself only; nothing else is taken while it is held.
+    /// The registered topics. The only lock taken while this one is held is a ring's groups lock, to read its metrics.
     state: Mutex<State>,
 }
 
@@ -27,7 +27,7 @@ struct State {
 
 struct Listed {
     channel: Box<dyn AnyChannel>,
-    /// What the handles are, with their type of value, for people.
+    /// The kind of handle and its value type, for error messages.
     what: String,
     handle: TypeId,
 }
@@ -41,7 +41,7 @@ impl Listed {
         self.channel.is_closed()
     }
 
-    /// The channel, if it is what is asked for.
+    /// Returns the channel if it was registered with the handle type `H`.
     fn opened<H: Handle>(&self) -> Option<Channel<H::Value>> {
         let channel = self.channel.as_any().downcast_ref::<Channel<H::Value>>()?;
         (self.handle == TypeId::of::<H>()).then(|| channel.clone())
@@ -49,15 +49,16 @@ impl Listed {
 }
 
 impl Directory {
-    /// Finds the topic, or makes it. `H` is the handle's type: a topic is not opened as a queue, nor with another
-    /// type of value.
+    /// Opens or creates a topic or queue. An existing one must have the handle type `H`, so a topic cannot be opened as
+    /// a queue or with another value type.
     pub(super) fn open<H: Handle>(
         &self,
         name: TopicName,
         want: Want,
         make: impl FnOnce(TopicName) -> Result<Channel<H::Value>>,
     ) -> Result<Channel<H::Value>> {
-        // Declared before the lock, so dropped after it: the values in a closed topic are a stranger's.
+        // Declared before the guard, so that it is dropped after unlocking. Dropping a closed topic runs user
+        // destructors.
         let _closed: BTreeMap<_, _>;
         let mut state = self.state.lock();
         if state.is_closed {
@@ -86,14 +87,14 @@ impl Directory {
         state.topics.iter().filter(|(_, listed)| !listed.is_closed()).map(|(name, _)| name.clone()).collect()
     }
 
-    /// How each of them stands.
+    /// Returns the metrics of each open topic and queue.
     pub(crate) fn metrics(&self) -> Vec<(TopicName, Metrics)> {
         let state = self.state.lock();
         let open = state.topics.iter().filter(|(_, listed)| !listed.is_closed());
         open.map(|(name, listed)| (name.clone(), listed.channel.metrics())).collect()
     }
 
-    /// Closes all of them, and lets go of them.
+    /// Closes and removes all topics and queues. Later calls to `open` fail.
     pub(crate) fn close(&self) {
         let topics = {
             let mut state = self.state.lock();
@@ -104,7 +105,7 @@ impl Directory {
     }
 }
 
-/// A channel of any type, as a broker keeps it.
+/// A type-erased [`Channel`].
 trait AnyChannel: Any + Send + Sync {
     fn close(&self);
     fn is_closed(&self) -> bool;
@@ -130,7 +131,7 @@ impl<T: Send + 'static> AnyChannel for Channel<T> {
     }
 }
 
-/// A kind of handle and its type of value, for people.
+/// Describes a handle type for error messages, such as "memory queue of u32".
 fn what<H: Handle>() -> String {
     format!("memory {} of {}", if H::TAKES { "queue" } else { "topic" }, type_name::<H::Value>())
 }

@@ -1,4 +1,4 @@
-//! A memory topic's handle.
+//! The handle of a memory topic.
 
 use std::fmt;
 
@@ -8,10 +8,11 @@ use crate::memory::handle::sealed::Sealed;
 use crate::memory::handle::{Handle, impl_handle};
 use crate::memory::metrics::Metrics;
 
-/// A memory topic: cheap to clone, usable from any thread. See the [module](crate::memory) for what it promises.
+/// A handle to a memory topic. It is cheap to clone and usable from any thread. The [module
+/// documentation](crate::memory) describes its guarantees.
 ///
-/// Made by [`Broker::memory_topic`](crate::Broker::memory_topic). It lives as long as
-/// its broker or any handle, unless it is closed before.
+/// Create one with [`Broker::memory_topic`](crate::Broker::memory_topic). Unless it is closed, the topic stays open as
+/// long as its broker, a handle or a producer exists.
 pub struct Topic<T>(pub(super) Channel<T>);
 
 impl_handle!(Topic, "memory::Topic", values: [Send + Sync + 'static], takes: false);
