@@ -1,16 +1,15 @@
-//! The one door to atomics, cells, locks and spinning: std and parking_lot, or their twins of loom under `cfg(loom)`,
-//! of shuttle under `cfg(shuttle)`.
+//! Abstraction layer for atomics, cells, locks and spinning. It uses std and parking_lot, or their equivalents from
+//! loom under `cfg(loom)` and from shuttle under `cfg(shuttle)`.
 //!
-//! Everything that another thread may see between two of our instructions comes through here, so that the models
-//! in `ring` run the very code that ships.
+//! All state that threads share goes through these types, so the models in `ring` run the production code.
 
 #[cfg(loom)]
 use loom as checker;
 #[cfg(shuttle)]
 use shuttle as checker;
 
-/// Whether a checker of models runs this. What only passes time or tunes is left out there: it makes models larger,
-/// not better.
+/// Whether the crate is built for a model checker (loom or shuttle). Spinning and other tuning are skipped there,
+/// because they only enlarge the state space.
 pub(crate) const IS_MODEL: bool = cfg!(any(loom, shuttle));
 
 #[cfg(not(any(loom, shuttle)))]
@@ -19,10 +18,10 @@ mod imp {
     pub(crate) use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering, fence};
     pub(crate) use std::thread::yield_now;
 
-    /// A mutex without poisoning: a panic under it leaves it unlocked.
+    /// A mutex without poisoning: a panic simply unlocks it.
     pub(crate) use parking_lot::{Mutex, MutexGuard};
 
-    /// Threads that sleep and are woken.
+    /// Parking and unparking of threads.
     pub(crate) mod thread {
         pub(crate) use std::thread::{Thread, current, park, park_timeout};
     }
@@ -37,7 +36,8 @@ mod imp {
 
     pub(crate) use checker::sync::MutexGuard;
 
-    /// The checker's threads. It has no time: a sleep with a timeout is one without, so a lost wake-up is a deadlock.
+    /// The model checker's threads. Models have no clock, so timeouts never expire and a lost wake-up shows as a
+    /// deadlock.
     pub(crate) mod thread {
         pub(crate) use super::checker::thread::{Thread, current, park};
 
@@ -46,7 +46,7 @@ mod imp {
         }
     }
 
-    /// The checker's mutex with parking_lot's face.
+    /// The model checker's mutex, with the API of parking_lot's.
     #[derive(Debug, Default)]
     pub(crate) struct Mutex<T>(checker::sync::Mutex<T>);
 
@@ -56,7 +56,7 @@ mod imp {
         }
 
         pub(crate) fn lock(&self) -> checker::sync::MutexGuard<'_, T> {
-            self.0.lock().expect("no model panics under a lock")
+            self.0.lock().expect("a model should not panic while holding a lock")
         }
 
         pub(crate) fn try_lock(&self) -> Option<checker::sync::MutexGuard<'_, T>> {
@@ -68,7 +68,7 @@ mod imp {
 #[cfg(loom)]
 pub(crate) use loom::cell::UnsafeCell;
 
-/// `std::cell::UnsafeCell` with loom's way of asking for the pointer.
+/// A `std::cell::UnsafeCell` with loom's closure-based API.
 #[cfg(not(loom))]
 #[derive(Debug)]
 pub(crate) struct UnsafeCell<T>(std::cell::UnsafeCell<T>);
@@ -79,12 +79,12 @@ impl<T> UnsafeCell<T> {
         Self(std::cell::UnsafeCell::new(value))
     }
 
-    /// Lends the pointer for reading.
+    /// Calls `f` with a pointer for reading the value.
     pub(crate) fn with<R>(&self, f: impl FnOnce(*const T) -> R) -> R {
         f(self.0.get())
     }
 
-    /// Lends the pointer for writing.
+    /// Calls `f` with a pointer for writing the value.
     pub(crate) fn with_mut<R>(&self, f: impl FnOnce(*mut T) -> R) -> R {
         f(self.0.get())
     }
@@ -92,23 +92,24 @@ impl<T> UnsafeCell<T> {
 
 pub(crate) use imp::*;
 
-/// A SeqCst fence in two halves: [`light`](Self::light) for the side that runs all the time, [`heavy`](Self::heavy)
-/// for the side that is about to sleep anyway.
+/// An asymmetric SeqCst fence. Hot paths call [`light`](Self::light), and slow paths, such as a thread that is about to
+/// sleep, call [`heavy`](Self::heavy).
 ///
-/// Between a light and a heavy half there is the same order as between two SeqCst fences; between two light halves
-/// there is none. On Linux the light half is an order to the compiler alone, and the heavy one has the kernel run a
-/// fence on every core that runs a thread of this process (`membarrier`, expedited: 0.1 to 0.3 µs). Elsewhere, in the
-/// models, and where the kernel refuses, both are SeqCst fences (6.7 ns).
+/// A light and a heavy barrier are ordered like two SeqCst fences. Two light barriers are not ordered with each other.
+///
+/// On Linux, the light barrier is only a compiler fence. The heavy barrier makes the kernel run a fence on every core
+/// that is running a thread of this process (expedited `membarrier`, 0.1 to 0.3 µs). On other platforms, in the models,
+/// and if the kernel rejects `membarrier`, both are SeqCst fences (6.7 ns).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Barrier {
     is_asymmetric: bool,
 }
 
 impl Barrier {
-    /// Both halves are SeqCst fences.
+    /// A barrier whose light and heavy halves are both SeqCst fences.
     pub(crate) const SYMMETRIC: Self = Self { is_asymmetric: false };
 
-    /// With a half that is as light as the process can have it.
+    /// Creates an asymmetric barrier if this process can use `membarrier`, and a symmetric one otherwise.
     pub(crate) fn new() -> Self {
         Self { is_asymmetric: asymmetric::is_ready() }
     }
@@ -116,7 +117,7 @@ impl Barrier {
     #[inline]
     pub(crate) fn light(self) {
         if self.is_asymmetric {
-            // SeqCst, for the compiler only: `heavy` makes the core keep the order when it matters.
+            // SeqCst, for the compiler only: the `membarrier` in `heavy` provides the hardware fence when it is needed.
             std::sync::atomic::compiler_fence(Ordering::SeqCst);
         } else {
             // SeqCst: pairs with the fence in `heavy`.
@@ -128,7 +129,7 @@ impl Barrier {
         if self.is_asymmetric {
             asymmetric::fence_all_cores();
         }
-        // SeqCst: pairs with the fence in `light`; after the kernel's own, for two heavy halves.
+        // SeqCst: pairs with the fence in `light`. After `membarrier`, it orders two heavy barriers with each other.
         fence(Ordering::SeqCst);
     }
 }
@@ -139,7 +140,8 @@ mod asymmetric {
 
     use rustix::thread::{MembarrierCommand, membarrier};
 
-    /// Whether the kernel does it for this process, which is asked once.
+    /// Returns whether this process can use expedited `membarrier`. The first call registers the process and caches the
+    /// result.
     pub(crate) fn is_ready() -> bool {
         static IS_READY: OnceLock<bool> = OnceLock::new();
         *IS_READY.get_or_init(|| {
@@ -149,9 +151,8 @@ mod asymmetric {
     }
 
     pub(crate) fn fence_all_cores() {
-        membarrier(MembarrierCommand::PrivateExpedited).expect(
-            "the kernel fenced for this process before; a filter of system calls must let `membarrier` through",
-        );
+        membarrier(MembarrierCommand::PrivateExpedited)
+            .expect("`membarrier` failed although it worked earlier; allow it in the process's seccomp filter");
     }
 }
 
@@ -164,12 +165,12 @@ mod asymmetric {
     pub(crate) fn fence_all_cores() {}
 }
 
-/// Has the calling thread leave the cores to others that want them, for good. Where the system cannot be told, nothing
-/// changes.
+/// Permanently lowers the scheduling priority of the calling thread. Does nothing on platforms other than Linux, or if
+/// the system call fails.
 pub(crate) fn step_back() {
     #[cfg(all(target_os = "linux", not(miri)))]
     {
-        // On Linux each thread has a nice value of its own, and anybody may raise it.
+        // On Linux each thread has its own nice value, and raising it needs no privileges.
         let thread = Some(rustix::thread::gettid());
         if rustix::process::getpriority_process(thread).is_ok_and(|nice| nice < NICE) {
             let _ = rustix::process::setpriority_process(thread, NICE);
@@ -177,11 +178,12 @@ pub(crate) fn step_back() {
     }
 }
 
-/// A tenth of what others get. Not the least there is: on a machine that is never idle nothing would come of the work.
+/// The nice value of background threads, which gives them about a tenth of a normal thread's CPU time. The lowest
+/// priority could starve them on a machine that is never idle.
 #[cfg(all(target_os = "linux", not(miri)))]
 const NICE: i32 = 10;
 
-/// Locks that no model runs through: parking_lot's, there too.
+/// Locks for code that the models do not run. They come from parking_lot in every configuration.
 pub(crate) mod plain {
     pub(crate) use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 }
@@ -191,13 +193,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_that_steps_back_leaves_all_others_where_they_are() {
-        let nice = || rustix::process::getpriority_process(Some(rustix::thread::gettid())).expect("the system says");
+    fn lowering_priority_affects_only_the_calling_thread() {
+        let nice = || {
+            rustix::process::getpriority_process(Some(rustix::thread::gettid())).expect("getpriority should succeed")
+        };
         let before = nice();
         let stepped_back = std::thread::spawn(move || {
             step_back();
             nice()
         });
-        assert_eq!((stepped_back.join().expect("it ends"), nice()), (NICE.max(before), before));
+        assert_eq!((stepped_back.join().expect("the thread should not panic"), nice()), (NICE.max(before), before));
     }
 }

@@ -1,6 +1,6 @@
-//! The one door to time: a clock that runs by itself or is moved by hand, and deadlines.
+//! Abstraction layer for time: the system clock, a manual clock for tests, and deadlines.
 
-#![allow(clippy::disallowed_methods, reason = "the door to the clock")]
+#![allow(clippy::disallowed_methods, reason = "this module wraps the system clock")]
 
 use std::fmt;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use crate::common::types::Timestamp;
 use crate::platform::sync::plain::Mutex;
 
-/// Where timestamps come from.
+/// A source of timestamps: either the system clock, or a manual clock that tests control.
 ///
 /// ```
 /// use headwater::{Timestamp, time::Clock};
@@ -28,30 +28,32 @@ enum Source {
     Manual(Arc<Manual>),
 }
 
-/// A clock that stands still, in milliseconds.
+/// The state of a manual clock. Times are in milliseconds.
 #[derive(Debug)]
 struct Manual {
     now: AtomicI64,
-    /// What it was moved forward: no jump changes it.
+    /// The total time by which the clock was advanced. `Clock::jump` does not change it.
     uptime: AtomicU64,
-    /// Nothing else is done while it is locked.
+    /// Observers of `Clock::advance`. No callback runs and no other lock is taken while this lock is held.
     watchers: Mutex<Vec<Weak<dyn Watcher>>>,
 }
 
-/// Who wants to hear that a clock was moved by hand: nobody can sleep until a time that comes by itself for others.
+/// An observer of a manual clock. A thread cannot sleep until a manual clock reaches some time, so timers need this
+/// notification instead.
 pub(crate) trait Watcher: fmt::Debug + Send + Sync {
-    /// The clock was moved forward, by the thread that calls.
+    /// Handles an advance of the clock. Runs on the thread that called `Clock::advance`.
     fn moved(&self);
 }
 
 impl Clock {
-    /// The system's clock, to the resolution of its tick (1 to 10 ms on Linux): Kafka's timestamps are whole
-    /// milliseconds, and the coarse clock costs a quarter of the fine one.
+    /// Returns the system clock. Its resolution is one kernel tick, 1 to 10 ms on Linux. Kafka's timestamps are whole
+    /// milliseconds, and reading the coarse clock costs a quarter as much as reading the precise one.
     pub fn system() -> Self {
         Self(Source::System)
     }
 
-    /// A clock that stands still until it is moved.
+    /// Creates a clock that starts at `start` and moves only when you call [`advance`](Self::advance) or
+    /// [`jump`](Self::jump).
     pub fn manual(start: Timestamp) -> Self {
         Self(Source::Manual(Arc::new(Manual {
             now: AtomicI64::new(start.0),
@@ -60,11 +62,12 @@ impl Clock {
         })))
     }
 
-    /// Moves a manual clock, and all its clones, forward. Does nothing to the system's. Clients at a Kafka port whose
-    /// session has ended by that are no members any more when this returns.
+    /// Moves a manual clock and all its clones forward. Does nothing to the system clock.
+    ///
+    /// Kafka clients whose group sessions expire as a result have been removed from their groups when this returns.
     pub fn advance(&self, by: Duration) {
         if let Source::Manual(clock) = &self.0 {
-            // Relaxed, twice: a time orders nothing but itself.
+            // Relaxed (both): the time does not synchronize any other data.
             clock.now.fetch_add(i64::try_from(by.as_millis()).unwrap_or(i64::MAX), Ordering::Relaxed);
             clock.uptime.fetch_add(u64::try_from(by.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
             let watchers: Vec<_> = {
@@ -76,47 +79,48 @@ impl Clock {
         }
     }
 
-    /// Whether it stands still until it is moved.
+    /// Returns whether this is a manual clock.
     pub(crate) fn is_manual(&self) -> bool {
         matches!(self.0, Source::Manual(_))
     }
 
-    /// Has somebody hear whenever a manual clock is moved forward, for as long as it is there.
+    /// Registers an observer that is called whenever a manual clock advances, until the observer is dropped. Does
+    /// nothing for the system clock.
     pub(crate) fn watch(&self, watcher: Weak<dyn Watcher>) {
         if let Source::Manual(clock) = &self.0 {
             clock.watchers.lock().push(watcher);
         }
     }
 
-    /// Has a manual clock, and all its clones, jump to a time, forward or back, as an operator or a time server may
-    /// have a system's. Timeouts do not take notice of it. Does nothing to the system's.
+    /// Sets a manual clock and all its clones to an earlier or later time, as an operator or NTP may do to a system
+    /// clock. Timeouts are not affected. Does nothing to the system clock.
     pub fn jump(&self, to: Timestamp) {
         if let Source::Manual(clock) = &self.0 {
-            // Relaxed: as in `advance`.
+            // Relaxed: the time does not synchronize any other data.
             clock.now.store(to.0, Ordering::Relaxed);
         }
     }
 
-    /// The time now.
+    /// Returns the current time.
     pub fn now(&self) -> Timestamp {
         match &self.0 {
             Source::System => system_now(),
-            // Relaxed: as in `advance`.
+            // Relaxed: the time does not synchronize any other data.
             Source::Manual(clock) => Timestamp(clock.now.load(Ordering::Relaxed)),
         }
     }
 
-    /// How long ago `time` was; nothing where it is yet to come.
+    /// Returns the time that has elapsed since `time`, or zero if `time` is in the future.
     pub(crate) fn since(&self, time: Timestamp) -> Duration {
         Duration::from_millis(u64::try_from(self.now().0.saturating_sub(time.0)).unwrap_or(0))
     }
 
-    /// Time that only goes forward, for timeouts: since some moment before the first call.
+    /// Returns a monotonic time for measuring timeouts. Its origin is arbitrary, so only differences are meaningful.
     pub(crate) fn uptime(&self) -> Duration {
         static SINCE: LazyLock<Instant> = LazyLock::new(Instant::now);
         match &self.0 {
             Source::System => SINCE.elapsed(),
-            // Relaxed: as in `advance`.
+            // Relaxed: the time does not synchronize any other data.
             Source::Manual(clock) => Duration::from_millis(clock.uptime.load(Ordering::Relaxed)),
         }
     }
@@ -133,22 +137,22 @@ fn system_now() -> Timestamp {
     std::time::SystemTime::now().into()
 }
 
-/// The point at which somebody stops waiting.
+/// The instant at which a wait times out. It uses real time, even if the broker has a manual clock.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Deadline(Option<Instant>);
 
 impl Deadline {
-    /// `timeout` from now; never, where that is beyond what the platform can count.
+    /// Returns the deadline `timeout` from now. If that overflows `Instant`, the deadline never expires.
     pub(crate) fn after(timeout: Duration) -> Self {
         Self(Instant::now().checked_add(timeout))
     }
 
-    /// No end to the waiting.
+    /// Returns a deadline that never expires.
     pub(crate) fn never() -> Self {
         Self(None)
     }
 
-    /// The one that comes first.
+    /// Returns the earlier of two deadlines.
     pub(crate) fn earlier(self, other: Self) -> Self {
         match (self.0, other.0) {
             (Some(one), Some(two)) => Self(Some(one.min(two))),
@@ -156,7 +160,7 @@ impl Deadline {
         }
     }
 
-    /// What is left; `None` once it has passed, `Duration::MAX` for never.
+    /// Returns the remaining time: `None` once the deadline has passed, and `Duration::MAX` if it never expires.
     pub(crate) fn left(self) -> Option<Duration> {
         match self.0 {
             None => Some(Duration::MAX),
@@ -165,7 +169,7 @@ impl Deadline {
     }
 }
 
-/// How long something has taken.
+/// A timer that measures the real time elapsed since it was started.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stopwatch(Instant);
 

@@ -1,11 +1,11 @@
-//! What is told to people who read a log of events: through the crate `tracing`, with the feature of that name.
+//! Diagnostic events and spans, emitted through the `tracing` crate if the `tracing` feature is enabled.
 //!
-//! Without the feature nothing is left of it, and no argument is evaluated. It stands at the few places where somebody
-//! would look for the reason of something later, never on the way of a record.
+//! Without the feature, the macros compile to nothing and do not evaluate their arguments. Use them for rare events
+//! that help to diagnose a problem later, never on the per-record path.
 //!
 //! Each call names its target. Users filter on targets, so they are stable and do not follow the module path.
 
-/// Tells of something that has happened. Values are told as their `Display` says.
+/// Emits a `tracing` event. Field values are formatted with `Display`.
 #[cfg(feature = "tracing")]
 macro_rules! event {
     (target: $target:literal, $level:ident, $message:literal $(, $field:ident = $value:expr)+ $(,)?) => {
@@ -13,7 +13,8 @@ macro_rules! event {
     };
 }
 
-/// The same without the feature: never run, and here for the compiler, which is to count the values as used.
+/// Does nothing, because the `tracing` feature is disabled. The dead branch makes the compiler count the values as
+/// used.
 #[cfg(not(feature = "tracing"))]
 macro_rules! event {
     (target: $target:literal, $level:ident, $message:literal $(, $field:ident = $value:expr)+ $(,)?) => {
@@ -23,7 +24,7 @@ macro_rules! event {
     };
 }
 
-/// What happens until the end of the block is a part of this; it is told how long that took.
+/// Enters an info-level `tracing` span, which lasts until the returned guard is dropped.
 #[cfg(feature = "tracing")]
 macro_rules! span {
     (target: $target:literal, $name:literal $(, $field:ident = $value:expr)+ $(,)?) => {
@@ -31,7 +32,7 @@ macro_rules! span {
     };
 }
 
-/// The same without the feature.
+/// Returns a placeholder guard, because the `tracing` feature is disabled.
 #[cfg(not(feature = "tracing"))]
 macro_rules! span {
     (target: $target:literal, $name:literal $(, $field:ident = $value:expr)+ $(,)?) => {{
@@ -40,7 +41,7 @@ macro_rules! span {
     }};
 }
 
-/// What stands in a span's place.
+/// The placeholder for a span guard when the `tracing` feature is disabled.
 #[cfg(not(feature = "tracing"))]
 pub(crate) struct NoSpan;
 
@@ -55,14 +56,14 @@ mod tests {
 
     use crate::platform::sync::plain::Mutex;
 
-    /// Writes events down as a log would.
+    /// A subscriber that appends formatted events to a string.
     struct Log(Arc<Mutex<String>>);
 
     struct Line(String);
 
     impl Visit for Line {
         fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
-            write!(self.0, "{field}={value:?} ").expect("a string takes everything");
+            write!(self.0, "{field}={value:?} ").expect("writing to a string cannot fail");
         }
     }
 
@@ -89,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_has_its_level_its_words_and_its_values_as_people_read_them() {
+    fn event_records_level_target_message_and_display_values() {
         let written = Arc::new(Mutex::default());
         ::tracing::subscriber::with_default(Log(Arc::clone(&written)), || {
             let _span = span!(target: "headwater::test", "open", topic = "orders");

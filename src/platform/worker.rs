@@ -1,4 +1,4 @@
-//! A thread that does jobs of one kind: started by the first job, ended when nobody can give it another.
+//! A background thread that runs jobs of one type. The first job starts it, and it exits when its `Worker` is dropped.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -11,39 +11,41 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crossbeam::channel::{self, RecvTimeoutError, Sender};
 
-/// A thread to be, and its jobs.
+/// A lazily started background thread and its job queue.
 pub(crate) struct Worker<T> {
     name: &'static str,
     run: Run<T>,
-    /// Guards only itself. `None` until the first job. The thread exists only in the process that started it.
+    /// The job queue's sender, or `None` until the first job. The process is recorded because the thread does not
+    /// survive a fork. This lock guards nothing else.
     jobs: Mutex<Option<(Process, Sender<Job<T>>)>>,
 }
 
 type Run<T> = std::sync::Arc<dyn Fn(T) + Send + Sync>;
 
-/// A job, at once or when its time has come.
+/// A job that runs as soon as possible, or after `due` if that is set.
 struct Job<T> {
     due: Option<Deadline>,
     work: T,
 }
 
 impl<T: Send + 'static> Worker<T> {
-    /// A worker that runs `run` on each job, in a thread of this name.
+    /// Creates a worker that calls `run` for each job, on a thread named `name`.
     pub(crate) fn new(name: &'static str, run: impl Fn(T) + Send + Sync + 'static) -> Self {
         Self { name, run: std::sync::Arc::new(run), jobs: Mutex::new(None) }
     }
 
-    /// Has the job done soon. It comes back where no thread can be started.
+    /// Queues a job to run as soon as possible. Returns the job if the thread cannot be started.
     pub(crate) fn submit(&self, work: T) -> Result<(), T> {
         self.enqueue(Job { due: None, work })
     }
 
-    /// Has the job done when `due` has passed. It comes back where no thread can be started.
+    /// Queues a job to run once `due` has passed. Returns the job if the thread cannot be started.
     pub(crate) fn submit_at(&self, due: Deadline, work: T) -> Result<(), T> {
         self.enqueue(Job { due: Some(due), work })
     }
 
-    /// Ends the thread once it has done what is due; what is not is forgotten. A later job starts another.
+    /// Makes the thread exit after it has run the jobs that are due, without waiting for it. Jobs that are not yet due
+    /// are dropped. A later job starts a new thread.
     pub(crate) fn end(&self) {
         *self.jobs.lock() = None;
     }
@@ -63,7 +65,7 @@ impl<T: Send + 'static> Worker<T> {
     }
 }
 
-/// Does a job. If it panics the panic hook has said so, and the next one is another's.
+/// Runs one job and catches its panic, so that later jobs still run. The panic hook has already reported the panic.
 fn run_one<T>(run: &dyn Fn(T), work: T) {
     let _ = catch_unwind(AssertUnwindSafe(|| run(work)));
 }
@@ -88,13 +90,13 @@ fn work<T>(jobs: &channel::Receiver<Job<T>>, run: &dyn Fn(T)) {
             Ok(Job { due: None, work }) => run_one(run, work),
             Ok(Job { due: Some(due), work }) => later.push(Reverse(Later { due, work })),
             Err(RecvTimeoutError::Timeout) => {}
-            // Nobody is left to wait for what was to be done later.
+            // The worker was stopped or dropped, so the delayed jobs are no longer needed.
             Err(RecvTimeoutError::Disconnected) => return,
         }
     }
 }
 
-/// A job for later, ordered by when.
+/// A delayed job, ordered by its deadline.
 struct Later<T> {
     due: Deadline,
     work: T,
@@ -133,12 +135,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_for_later_is_done_after_one_for_now_and_both_are_done() {
+    fn delayed_job_runs_after_immediate_job() {
         let (done, seen) = channel::unbounded();
-        let worker = Worker::new("headwater-test", move |job: u32| done.send(job).expect("the test listens"));
-        assert!(worker.jobs.lock().is_none(), "a thread before the first job");
-        worker.submit_at(Deadline::after(Duration::from_millis(20)), 2).expect("a thread");
-        worker.submit(1).expect("a thread");
+        let worker = Worker::new("headwater-test", move |job: u32| done.send(job).expect("the receiver should exist"));
+        assert!(worker.jobs.lock().is_none(), "the thread started before the first job");
+        worker.submit_at(Deadline::after(Duration::from_millis(20)), 2).expect("the thread should start");
+        worker.submit(1).expect("the thread should start");
         let wait = Duration::from_secs(10);
         assert_eq!((seen.recv_timeout(wait), seen.recv_timeout(wait)), (Ok(1), Ok(2)));
         drop(worker);
@@ -146,14 +148,14 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_panics_takes_no_other_with_it() {
+    fn panicking_job_does_not_stop_later_jobs() {
         let (done, seen) = channel::unbounded();
         let worker = Worker::new("headwater-test", move |job: u32| {
-            assert!(job != 1, "this job was to panic");
-            done.send(job).expect("the test listens");
+            assert!(job != 1, "deliberate panic in job 1");
+            done.send(job).expect("the receiver should exist");
         });
-        worker.submit(1).expect("a thread");
-        worker.submit(2).expect("a thread");
+        worker.submit(1).expect("the thread should start");
+        worker.submit(2).expect("the thread should be running");
         assert_eq!(seen.recv_timeout(Duration::from_secs(10)), Ok(2));
     }
 }

@@ -371,7 +371,11 @@ mod tests {
     fn panic_in_with_strands_no_items() {
         let combiner = Combiner::new(4, Journal::default());
         assert!(while_held(&combiner, |_| panic!("deliberate panic in the holder"), || combiner.submit(1)));
-        combiner.pen.try_lock().map(|desk| assert_eq!(desk.writer.0, [None, Some(1), None])).expect("the lock should be free");
+        combiner
+            .pen
+            .try_lock()
+            .map(|desk| assert_eq!(desk.writer.0, [None, Some(1), None]))
+            .expect("the lock should be free");
         catch_unwind(AssertUnwindSafe(|| combiner.submit(BAD))).expect_err("the panic should propagate");
         combiner.pen.try_lock().map(|desk| assert_eq!(desk.writer.items(), [1])).expect("the lock should be free");
     }
@@ -396,7 +400,8 @@ mod tests {
             }
             self.written_by_first += 1;
             self.is_busy.store(true, Ordering::Relaxed);
-            let combiner = self.combiner.get().and_then(Weak::upgrade).expect("the combiner is set before the first item");
+            let combiner =
+                self.combiner.get().and_then(Weak::upgrade).expect("the combiner is set before the first item");
             while !is_last && combiner.queue.is_empty() && combiner.announced.load(Ordering::Relaxed) == 0 {
                 thread::yield_now();
             }
@@ -462,7 +467,10 @@ mod tests {
         for thread in 0..THREADS {
             let own: Vec<u32> =
                 items.iter().filter(|item| *item / (EACH * 2) == thread).map(|n| n % (EACH * 2)).collect();
-            assert!(own.iter().copied().eq(0..EACH), "items of thread {thread} are missing, duplicated or out of order");
+            assert!(
+                own.iter().copied().eq(0..EACH),
+                "items of thread {thread} are missing, duplicated or out of order"
+            );
         }
     }
 }

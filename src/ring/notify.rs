@@ -477,7 +477,11 @@ mod tests {
         let mut many: Vec<_> = (0..5).map(|_| Waiting::new(&notify)).collect();
         many.iter_mut().for_each(|waiting| waiting.arm(&waker));
         drop(many.drain(1..4));
-        assert_eq!((waiting_count(&notify), Arc::strong_count(&woken)), (2, 4), "two registrations, `waker` and `woken` should remain");
+        assert_eq!(
+            (waiting_count(&notify), Arc::strong_count(&woken)),
+            (2, 4),
+            "two registrations, `waker` and `woken` should remain"
+        );
         let mut answers = [None, Some(1)].into_iter();
         let mut done = Waiting::new(&notify);
         let polled = done.poll_ready(&mut Context::from_waker(&waker), || answers.next().flatten());

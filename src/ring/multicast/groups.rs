@@ -294,7 +294,10 @@ impl Groups {
     }
 
     fn index_of(&self, group: &Arc<Group>) -> usize {
-        self.entries.iter().position(|entry| Arc::ptr_eq(&entry.group, group)).expect("a group stays registered while it has members")
+        self.entries
+            .iter()
+            .position(|entry| Arc::ptr_eq(&entry.group, group))
+            .expect("a group stays registered while it has members")
     }
 }
 

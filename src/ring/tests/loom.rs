@@ -45,7 +45,10 @@ pub(in crate::ring) fn explore_within(preemptions: usize, name: &str, floor: usi
     });
     let executions = executions.load(Ordering::Relaxed);
     eprintln!("{name}: {executions} executions");
-    assert!(executions >= floor, "{name} explored {executions} executions, but needs at least {floor} to be meaningful");
+    assert!(
+        executions >= floor,
+        "{name} explored {executions} executions, but needs at least {floor} to be meaningful"
+    );
 }
 
 /// Asserts that `seen` contains each expected item once, in the order of its thread. Items are `thread * 10 + n`.

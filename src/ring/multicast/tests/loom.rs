@@ -382,7 +382,11 @@ fn two_writers_and_a_group_that_joins(start: Start, layout: Layout) {
     let (begin, mut seen, mut reader) = join(joining);
     ring.close();
     seen.extend(read_to_the_end(&mut reader));
-    assert_eq!(begin + seen.len() as u64, sent.len() as u64, "values after the start are missing: {seen:?} of {sent:?}");
+    assert_eq!(
+        begin + seen.len() as u64,
+        sent.len() as u64,
+        "values after the start are missing: {seen:?} of {sent:?}"
+    );
     assert_once_and_in_order(&seen, &sorted(seen.clone()));
 }
 

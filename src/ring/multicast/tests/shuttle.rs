@@ -67,7 +67,10 @@ fn explore_each(name: &str, policies: impl IntoIterator<Item = Policy>, model: f
         floor += 2 * EXECUTIONS;
     }
     eprintln!("{name}: {executions} executions");
-    assert!(executions >= floor.max(1), "{name} ran {executions} executions, but needs at least {floor} to be meaningful");
+    assert!(
+        executions >= floor.max(1),
+        "{name} ran {executions} executions, but needs at least {floor} to be meaningful"
+    );
 }
 
 const LAYOUTS: [Layout; 3] = [Layout::Cursor, Layout::Flags, Layout::Stamped];
@@ -301,7 +304,10 @@ const TWIN: &str = "HEADWATER_SHUTTLE_TWIN";
 #[test]
 #[ignore = "fails by design; `every_seeded_bug_fails_its_model` runs it"]
 fn run_mutant() {
-    let twin: usize = std::env::var(TWIN).expect("HEADWATER_SHUTTLE_TWIN should be set").parse().expect("the index should be a number");
+    let twin: usize = std::env::var(TWIN)
+        .expect("HEADWATER_SHUTTLE_TWIN should be set")
+        .parse()
+        .expect("the index should be a number");
     let (bug, model, policy, _) = TWINS[twin];
     plant(bug);
     explore(1, EXECUTIONS_WITH_BUG, move || model(policy));
