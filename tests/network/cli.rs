@@ -1,4 +1,4 @@
-//! The program `headwater` as scripts and people use it: on a directory, and at a broker that runs.
+//! Tests of the `headwater` commands, run as a child process with `--dir` and with `--broker`.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -15,48 +15,49 @@ pub(crate) fn program(arguments: &[&str]) -> Command {
     command
 }
 
-/// Runs a command to its end: its exit code, and what it wrote.
+/// Runs a command to completion and returns its exit code, stdout and stderr.
 pub(crate) fn run(arguments: &[&str]) -> (i32, String, String) {
-    ended(&program(arguments).output().expect("it is built"))
+    ended(&program(arguments).output().expect("run headwater"))
 }
 
 pub(crate) fn ended(output: &Output) -> (i32, String, String) {
-    let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("text");
-    (output.status.code().expect("it ended by itself"), text(&output.stdout), text(&output.stderr))
+    let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("the output is UTF-8");
+    (output.status.code().expect("the process was not killed by a signal"), text(&output.stdout), text(&output.stderr))
 }
 
-/// The first flights, in a file of their own.
+/// Writes the first 2,000 flights to a CSV file in `dir`, and returns its path and contents.
 fn flights(dir: &Path) -> (String, String) {
     let all = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.csv"))
-        .expect("it works here");
+        .expect("read flights.csv");
     let some: String = all.split_inclusive('\n').take(2001).collect();
     let path = dir.join("flights.csv");
-    std::fs::write(&path, &some).expect("it works here");
-    (path.to_str().expect("it works here").into(), some)
+    std::fs::write(&path, &some).expect("write the CSV file");
+    (path.to_str().expect("the path is UTF-8").into(), some)
 }
 
-/// Has `tell` go through a story twice: in a directory, and at a broker.
+/// Runs `scenario` twice: once with `--dir` and once with `--broker`.
 fn on_both(tell: impl Fn(&dyn Fn(&[&str]) -> (i32, String, String))) {
     let dir = directory();
     let data = dir.path().join("data");
-    // Whoever comes may do everything, as in a directory. ACLs could not be changed from outside without any rules.
+    // Make the anonymous user a super user, to match the full access of `--dir`. Otherwise a client could not add the
+    // first ACL.
     let broker = Broker::builder().in_memory().deny_by_default().super_users([Principal::anonymous()]).open();
-    let port = broker.as_ref().expect("it works here").listen("127.0.0.1:0").expect("it works here");
+    let port = broker.as_ref().expect("open the broker").listen("127.0.0.1:0").expect("open the listener");
     let address = port.addr().to_string();
-    for target in [["--dir", data.to_str().expect("it works here")], ["--broker", &address]] {
+    for target in [["--dir", data.to_str().expect("the path is UTF-8")], ["--broker", &address]] {
         tell(&|arguments| run(&[arguments, &target].concat()));
     }
 }
 
 #[test]
-fn a_file_is_imported_read_from_a_day_on_and_exported_as_it_was() {
+fn import_consume_by_date_and_export_round_trip() {
     let dir = directory();
     let (file, text) = flights(dir.path());
     let before = text.lines().skip(1).take_while(|line| line.rsplit(',').next() < Some("2013-01-02T00")).count();
     on_both(|headwater| {
         let (code, words, _) = headwater(&["import", "--topic", "flights", "--key", "carrier", &file]);
         assert!(code == 0 && words.starts_with("2000 records imported to flights"), "{code}: {words}");
-        assert!(words.ends_with("their times are from time_hour\n"), "{words}");
+        assert!(words.ends_with("timestamps from time_hour\n"), "{words}");
 
         let first = r#"{"topic":"flights","partition":0,"offset":0,"time":"2013-01-01T10:00:00Z","key":"UA","value":{"year":2013,"month":1,"day":1,"dep_time":517,"sched_dep_time":515,"dep_delay":2,"arr_time":830,"sched_arr_time":819,"arr_delay":11,"carrier":"UA","flight":1545,"tailnum":"N14228","origin":"EWR","dest":"IAH","air_time":227,"distance":1400,"hour":5,"minute":15,"time_hour":"2013-01-01T10:00:00Z"}}"#;
         let (_, lines, _) = headwater(&["consume", "flights", "--until", "1", "--format", "json"]);
@@ -67,19 +68,19 @@ fn a_file_is_imported_read_from_a_day_on_and_exported_as_it_was() {
         let (csv, json) = (dir.path().join("out.csv"), dir.path().join("out.jsonl"));
         let [csv, json] = [&csv, &json].map(|path| path.to_str().unwrap());
         assert_eq!(headwater(&["export", "--topic", "flights", csv]).0, 0);
-        assert!(std::fs::read_to_string(csv).unwrap() == text, "the rows are not what they were");
+        assert!(std::fs::read_to_string(csv).unwrap() == text, "the exported CSV differs from the imported file");
         assert_eq!(headwater(&["export", "--topic", "flights", json]).0, 0);
         assert_eq!(headwater(&["import", "--topic", "again", json]).0, 0);
         let read = |topic| headwater(&["consume", topic, "--json"]).1.replace(topic, "?");
-        assert!(read("again") == read("flights"), "the records are not what they were");
+        assert!(read("again") == read("flights"), "the reimported records differ from the originals");
     });
 }
 
 #[test]
-fn a_record_with_one_empty_field_survives_a_csv_file() {
+fn record_with_one_empty_field_round_trips_through_csv() {
     let dir = directory();
     let (json, csv) = (dir.path().join("in.json"), dir.path().join("out.csv"));
-    std::fs::write(&json, "{\"a\":1}\n{\"a\":null}\n{\"a\":\"x, \\\"y\\\"\"}\n").expect("it works here");
+    std::fs::write(&json, "{\"a\":1}\n{\"a\":null}\n{\"a\":\"x, \\\"y\\\"\"}\n").expect("write the JSON file");
     let [json, csv] = [&json, &csv].map(|path| path.to_str().unwrap());
     on_both(|headwater| {
         assert_eq!(headwater(&["import", "--topic", "t", json]).0, 0);
@@ -91,12 +92,12 @@ fn a_record_with_one_empty_field_survives_a_csv_file() {
 }
 
 #[test]
-fn topics_are_made_altered_described_and_deleted() {
+fn topics_can_be_created_altered_described_and_deleted() {
     on_both(|headwater| {
         let said = |arguments: &[&str]| headwater(arguments).1;
         let settings = ["--partitions", "2", "--set", "retention.ms=86400000"];
         let made = said(&[&["topics", "create", "orders"], &settings[..]].concat());
-        assert_eq!(made, "topic orders made; partitions: 2\n");
+        assert_eq!(made, "topic orders created; partitions: 2\n");
         let altered =
             said(&["topics", "alter", "orders", "--partitions", "3", "--set", "cleanup.policy=compact", "--json"]);
         assert_eq!(altered, "{\"topic\":\"orders\",\"done\":\"altered\"}\n");
@@ -113,14 +114,14 @@ fn topics_are_made_altered_described_and_deleted() {
         let partitions = "PARTITION  FIRST  END\n        0      0    0\n        1      0    1\n        2      0    0\n";
         assert!(described.ends_with(partitions), "{described}");
 
-        // Nobody is asked where there is no terminal.
+        // Without a terminal there is no confirmation prompt.
         assert_eq!(said(&["topics", "delete", "orders"]), "topic orders deleted\n");
         assert_eq!(said(&["topics", "list", "--json"]), "");
     });
 }
 
 #[test]
-fn a_group_goes_on_where_it_committed_and_is_set_to_another_place() {
+fn group_resumes_from_commit_and_can_be_reset() {
     on_both(|headwater| {
         let said = |arguments: &[&str]| headwater(arguments).1;
         said(&["topics", "create", "orders"]);
@@ -146,7 +147,7 @@ fn a_group_goes_on_where_it_committed_and_is_set_to_another_place() {
 }
 
 #[test]
-fn who_may_do_what_is_added_listed_and_removed() {
+fn acls_can_be_added_listed_and_removed() {
     on_both(|headwater| {
         let said = |arguments: &[&str]| headwater(arguments).1;
         let billing = ["--allow", "billing", "--operation", "read", "--topic", "orders", "--group", "billing"];
@@ -158,7 +159,7 @@ fn who_may_do_what_is_added_listed_and_removed() {
         let denied = ["--deny", "*", "--operation", "ALL", "--topic", "ord", "--prefixed", "--host", "10.0.0.7"];
         let everybody = r#"{"permission":"Deny","principal":"User:*","operation":"All","resource":"Topic","name":"ord","pattern":"Prefixed","host":"10.0.0.7"}"#;
         assert_eq!(said(&[&["acls", "add", "--json"], &denied[..]].concat()), format!("{everybody}\n"));
-        // What counts for a topic is also what says so of names that begin like it.
+        // Listing by topic also shows prefixed ACLs that match the topic.
         assert_eq!(said(&["acls", "list", "--topic", "orders"]).lines().count(), 3);
         assert_eq!(
             said(&["acls", "list", "--topic", "orders", "--principal", "alice", "--json"]),
@@ -172,23 +173,23 @@ fn who_may_do_what_is_added_listed_and_removed() {
         assert!(code == 3 && told.contains("unknown_acl"), "{code}: {told}");
         assert_eq!(said(&["acls", "list", "--json"]).lines().count(), 1);
         let added = said(&["acls", "add", "--allow", "a\u{1b}[2Jb", "--operation", "read", "--topic", "t"]);
-        assert!(added.contains("User:a\\u{1b}[2Jb "), "what would clear the terminal is shown: {added:?}");
+        assert!(added.contains("User:a\\u{1b}[2Jb "), "the terminal escape sequence must be escaped: {added:?}");
         let (code, _, told) = headwater(&["acls", "add", "--allow", "billing", "--topic", "orders"]);
         assert!(code == 2 && told.contains("--operation"), "{code}: {told}");
-        assert_eq!(headwater(&["acls", "remove"]).0, 2, "that would be all of them");
+        assert_eq!(headwater(&["acls", "remove"]).0, 2, "remove without a filter must be rejected");
     });
 }
 
 #[test]
-fn users_get_their_passwords_from_files_and_not_from_arguments() {
+fn users_add_reads_password_from_file() {
     let dir = directory();
     let file = dir.path().join("alice.pw");
     std::fs::write(&file, "open sesame\n").unwrap();
     on_both(|headwater| {
         let said = |arguments: &[&str]| headwater(arguments).1;
         let add = ["users", "add", "alice", "--new-password-file", file.to_str().unwrap()];
-        assert_eq!(said(&add), "user alice can log in\n");
-        assert_eq!(said(&add), "user alice has another password\n");
+        assert_eq!(said(&add), "user alice added\n");
+        assert_eq!(said(&add), "user alice has a new password\n");
         assert_eq!(said(&["users", "list"]), "USER   MECHANISMS\nalice  SCRAM-SHA-256, SCRAM-SHA-512\n");
         let (code, _, told) = headwater(&["users", "add", "bob"]);
         assert!(code == 2 && told.contains("password"), "the standard input is empty: {code}: {told}");
@@ -199,7 +200,7 @@ fn users_get_their_passwords_from_files_and_not_from_arguments() {
 }
 
 #[test]
-fn quotas_are_for_somebody_for_each_or_for_a_topic() {
+fn quotas_can_be_set_for_principal_default_and_topic() {
     on_both(|headwater| {
         let said = |arguments: &[&str]| headwater(arguments).1;
         said(&["quotas", "set", "--principal", "import", "--produce", "1M", "--requests", "50"]);
@@ -224,9 +225,9 @@ topic raw               1000          -  -
 }
 
 #[test]
-fn records_without_a_time_end_an_import_unless_it_was_said_what_becomes_of_them() {
+fn import_stops_at_missing_timestamp_unless_policy_is_given() {
     let dir = directory();
-    // The first row, where a column of times is looked for, has none.
+    // The first CSV row has no timestamp, so detecting the column must read ahead.
     let csv = "id,at\n2,\n1,2013-06-01T08:30:00Z\n3,2013-06-02T08:30:00Z\n";
     let json = "{\"id\":1,\"at\":\"2013-06-01\"}\n{\"id\":2,\"at\":null}\n{\"id\":3,\"at\":\"2013-06-02\"}\n";
     for (name, text, more, line) in [("in.csv", csv, &[][..], "line 2"), ("in.json", json, &["--time", "at"], "line 2")]
@@ -241,11 +242,11 @@ fn records_without_a_time_end_an_import_unless_it_was_said_what_becomes_of_them(
             assert!(code == 1 && told.contains(line) && told.contains("at is empty"), "{code}: {told}");
             assert!(told.contains("--time-missing"), "{told}");
             let (code, said, _) = import("less", &["--time-missing", "skip"]);
-            assert!(code == 0 && said.contains("2 records") && said.contains("1 without a time"), "{code}: {said}");
+            assert!(code == 0 && said.contains("2 records") && said.contains("skipped 1 without a timestamp"), "{code}: {said}");
             assert_eq!(import("all", &["--time-missing", "now"]).0, 0);
             let values = |topic| headwater(&["consume", topic]).1.lines().count();
             assert_eq!((values("less"), values("all")), (2, 3));
-            // Where none has one, nothing can be missing.
+            // `--time-missing` is rejected if there is no timestamp column.
             let none = dir.path().join(format!("none-{name}"));
             std::fs::write(&none, text.replace("2013-06-0", "of June ")).unwrap();
             let none = ["import", none.to_str().unwrap(), "--topic", "none", "--time-missing", "skip"];
@@ -254,9 +255,9 @@ fn records_without_a_time_end_an_import_unless_it_was_said_what_becomes_of_them(
     }
 }
 
-/// Files as other programs write them, and as people break them.
+/// Covers a valid CSV file with a byte order mark, CRLF and quoting, and several malformed files.
 #[test]
-fn a_file_is_imported_as_far_as_it_can_be_read() {
+fn import_of_malformed_file_keeps_preceding_records() {
     let dir = directory();
     let path = dir.path().join("in.csv");
     let file = path.to_str().unwrap();
@@ -271,9 +272,9 @@ fn a_file_is_imported_as_far_as_it_can_be_read() {
         assert_eq!(import("strange", strange.as_bytes(), &["--key", "id"]), (0, String::new(), values.into()));
 
         let broken: [(&str, &[u8], &str); 4] = [
-            ("short", b"id,name\n1,a\n2\n", "line 3: the first line has 2 fields, and this one 1"),
-            ("latin1", b"id,name\n1,a\n2,caf\xe9\n", "line 3: it is no UTF-8"),
-            ("open", b"id,name\n1,a\n\"2,b\n3,c\n", "a `\"` that is not closed"),
+            ("short", b"id,name\n1,a\n2\n", "line 3: expected 2 fields as in the header, found 1"),
+            ("latin1", b"id,name\n1,a\n2,caf\xe9\n", "line 3: invalid UTF-8"),
+            ("open", b"id,name\n1,a\n\"2,b\n3,c\n", "an unclosed `\"`"),
             ("late", b"id,name\n1,2013-06-01\n2,June\n", "line 3: name: \"June\""),
         ];
         for (topic, bytes, reason) in broken {
@@ -284,16 +285,16 @@ fn a_file_is_imported_as_far_as_it_can_be_read() {
             assert!(values.starts_with("{\"id\":1,") && values.lines().count() == 1, "{topic}: {values}");
         }
         let (code, told, _) = import("unmade", b"id,name\n1,a\n", &["--key", "nmae"]);
-        assert!(code == 2 && told.contains("there are id, name"), "{code}: {told}");
+        assert!(code == 2 && told.contains("the columns are id, name"), "{code}: {told}");
         let (code, told, _) = import("unmade", b"id,name\n1,a\n", &["--format", "json"]);
-        assert!(code == 1 && told.ends_with("line 1: it is no JSON: expected value at column 1\n"), "{code}: {told}");
-        assert_eq!(headwater(&["topics", "describe", "unmade"]).0, 3, "a mistake leaves no topic behind");
+        assert!(code == 1 && told.ends_with("line 1: invalid JSON: expected value at column 1\n"), "{code}: {told}");
+        assert_eq!(headwater(&["topics", "describe", "unmade"]).0, 3, "a failed import must not create the topic");
     });
 }
 
 #[test]
 #[cfg(target_os = "linux")]
-fn a_full_disk_is_told_with_the_file_s_name() {
+fn full_disk_error_names_the_file() {
     let dir = directory();
     let broker = Broker::open(dir.path()).unwrap();
     broker.topic("orders").create().unwrap().producer().unwrap().send(Record::new("paid")).unwrap();
@@ -307,9 +308,8 @@ fn a_full_disk_is_told_with_the_file_s_name() {
     assert!(code == 1 && told.contains("No space left"), "{code}: {told}");
 }
 
-/// Who reads neither what is said nor what went wrong is no reason to crash.
 #[test]
-fn nobody_has_to_read_the_standard_error() {
+fn closed_stderr_does_not_change_exit_code() {
     let mut command = program(&["topics", "list", "--dir", "nowhere"]);
     let mut command = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     drop(command.stderr.take());
@@ -318,7 +318,7 @@ fn nobody_has_to_read_the_standard_error() {
 
 #[test]
 #[cfg(unix)]
-fn ctrl_c_ends_a_member_that_follows_and_what_it_has_shown_is_committed() {
+fn ctrl_c_stops_group_follow_and_commits_printed_records() {
     let broker = Broker::in_memory().unwrap();
     broker.topic("orders").create().unwrap().producer().unwrap().send(Record::new("paid")).unwrap();
     let port = broker.listen("127.0.0.1:0").unwrap();
@@ -335,14 +335,14 @@ fn ctrl_c_ends_a_member_that_follows_and_what_it_has_shown_is_committed() {
 
 #[cfg(unix)]
 fn interrupt(program: &std::process::Child) {
-    let told = Command::new("kill").args(["-INT", &program.id().to_string()]).status().expect("there is a kill");
+    let told = Command::new("kill").args(["-INT", &program.id().to_string()]).status().expect("run kill");
     assert!(told.success());
 }
 
-/// A file that does not end, until somebody says that it is enough.
+/// The input never ends, so only the signal can stop the import.
 #[test]
 #[cfg(unix)]
-fn ctrl_c_ends_an_import_in_good_order() {
+fn ctrl_c_stops_import_and_reports_imported_count() {
     let broker = Broker::in_memory().unwrap();
     let port = broker.listen("127.0.0.1:0").unwrap();
     let address = port.addr().to_string();
@@ -350,7 +350,7 @@ fn ctrl_c_ends_an_import_in_good_order() {
     let mut import = import.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut input = import.stdin.take().unwrap();
     let lines = "1\n".repeat(1000);
-    // Until the first batch has come there is nothing to be told of.
+    // Wait for the first batch, so that the error has an imported count to report.
     let is_there =
         || broker.topic("numbers").open().is_ok_and(|topic| topic.offsets(0).is_ok_and(|offsets| offsets.end > 0));
     while !is_there() {
@@ -368,13 +368,13 @@ fn ctrl_c_ends_an_import_in_good_order() {
 }
 
 #[test]
-fn what_goes_wrong_has_a_number_for_scripts_and_words_for_people() {
+fn failures_have_exit_codes_and_helpful_messages() {
     on_both(|headwater| {
         assert_eq!(headwater(&["topics", "create", "orders"]).0, 0);
         let cases: [(&[&str], i32, &str); 7] = [
             (&["consume", "ordres"], 3, "ordres"),
             (&["consume", "orders", "--partition", "1"], 3, "partitions 0 to 0"),
-            (&["groups", "describe", "billing"], 3, "there is no group"),
+            (&["groups", "describe", "billing"], 3, "group \"billing\" does not exist"),
             (&["topics", "create", "orders"], 4, "already exists"),
             (&["topics", "create", "or/ders"], 2, "or/ders"),
             (&["topics", "alter", "orders", "--set", "retention.banana=1"], 2, "retention.banana"),
@@ -399,7 +399,7 @@ fn what_goes_wrong_has_a_number_for_scripts_and_words_for_people() {
             "{message}"
         );
     }
-    assert!(run(&["topics", "--help", "--json"]).1.contains("Usage"), "that is no error");
+    assert!(run(&["topics", "--help", "--json"]).1.contains("Usage"), "--help must print the usage even with --json");
     let (code, _, told) = run(&["topics", "list", "--broker", "127.0.0.1:1"]);
     assert!(code == 6 && told.contains("127.0.0.1:1"), "{code}: {told}");
     let (code, _, told) = run(&["topics", "list", "--user", "admin"]);
@@ -411,7 +411,7 @@ fn what_goes_wrong_has_a_number_for_scripts_and_words_for_people() {
 }
 
 #[test]
-fn a_directory_in_use_is_refused_with_the_way_in_and_its_files_can_be_read_all_the_same() {
+fn locked_directory_is_rejected_but_dump_and_verify_work() {
     let dir = directory();
     let path = dir.path().to_str().unwrap();
     let broker = Broker::open(path).unwrap();
@@ -424,7 +424,7 @@ fn a_directory_in_use_is_refused_with_the_way_in_and_its_files_can_be_read_all_t
 }
 
 #[test]
-fn damage_is_told_exactly_and_the_records_around_it_are_there() {
+fn dump_reports_corrupt_range_and_prints_surrounding_records() {
     let dir = directory();
     let path = dir.path().to_str().unwrap();
     let broker = Broker::open(path).unwrap();
@@ -451,7 +451,7 @@ fn damage_is_told_exactly_and_the_records_around_it_are_there() {
 }
 
 #[test]
-fn whoever_reads_the_output_may_go_and_that_is_no_failure() {
+fn closed_stdout_pipe_exits_with_success() {
     let dir = directory();
     let path = dir.path().to_str().unwrap();
     let broker = Broker::open(path).unwrap();
@@ -467,7 +467,7 @@ fn whoever_reads_the_output_may_go_and_that_is_no_failure() {
 }
 
 #[test]
-fn lines_of_the_standard_input_are_sent_as_they_come() {
+fn produce_sends_stdin_lines_as_they_arrive() {
     let broker = Broker::in_memory().unwrap();
     let orders = broker.topic("orders").create().unwrap();
     let port = broker.listen("127.0.0.1:0").unwrap();
@@ -487,7 +487,7 @@ fn lines_of_the_standard_input_are_sent_as_they_come() {
     let place = |offset| format!("{{\"topic\":\"orders\",\"partition\":0,\"offset\":{offset}}}\n");
     assert_eq!((code, lines), (0, place(0) + &place(1)));
 
-    // What comes before a line that makes no sense is sent, or nobody would know where to go on.
+    // The lines before an invalid line are sent, so that the user knows where to resume.
     let mut produce = program(&["produce", "orders", "--separator", ":", "--broker", &port.addr().to_string()]);
     let mut produce = produce.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     produce.stdin.take().unwrap().write_all(b"k:three\nk:four\nnone\nk:five\n").unwrap();
@@ -497,7 +497,7 @@ fn lines_of_the_standard_input_are_sent_as_they_come() {
 }
 
 #[test]
-fn a_run_is_measured_and_drawn_and_leaves_nothing_else() {
+fn perf_reports_and_plots_without_leaving_other_files() {
     let dir = directory();
     for (what, picture, begins) in
         [("produce", "a.png", &b"\x89PNG\r\n"[..]), ("consume", "b.svg", b"<svg "), ("ring", "c.png", b"\x89PNG\r\n")]
@@ -517,18 +517,18 @@ fn a_run_is_measured_and_drawn_and_leaves_nothing_else() {
 
 #[test]
 #[cfg(unix)]
-fn a_run_that_is_stopped_tells_what_it_has_and_that_it_is_not_all() {
+fn interrupted_perf_prints_partial_report_and_exits_130() {
     let dir = directory();
     let mut perf = program(&["perf", "produce", "--records", "1000000000", "--acks", "appended", "--json"]);
     let perf = perf.current_dir(dir.path()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    until("it has begun", || std::fs::read_dir(dir.path()).unwrap().count() > 0);
+    until("perf has created its directory", || std::fs::read_dir(dir.path()).unwrap().count() > 0);
     interrupt(&perf);
     let (code, line, told) = ended(&perf.wait_with_output().unwrap());
     assert!(code == 130 && line.contains("\"records\":") && told.contains("stopped"), "{code}: {told}");
 }
 
 #[test]
-fn the_manual_has_every_command_and_the_exit_codes() {
+fn man_page_lists_commands_and_exit_codes() {
     let (code, page, _) = run(&["man"]);
     assert!(code == 0 && page.contains("Exit codes") && page.contains("headwater\\-consume(1)"), "{page}");
     for command in ["acls", "users", "quotas"] {

@@ -1,4 +1,4 @@
-//! `headwater serve` from outside: it says when it is ready, and ends in good order when it is told to.
+//! Tests of `headwater serve` as a child process: startup output, graceful shutdown, and clusters of daemons.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Lines, Read, Write};
@@ -15,7 +15,7 @@ use crate::cli::{program, run};
 use crate::client::{Client, METADATA, metadata_v4};
 use crate::support::{directory, joined, until};
 
-/// A program that does not outlive its test.
+/// A child process that is killed on drop.
 struct Ending(Child);
 
 impl Drop for Ending {
@@ -25,40 +25,40 @@ impl Drop for Ending {
     }
 }
 
-/// A daemon, and what it says.
+/// A running `headwater serve` process and the lines of its stdout.
 pub(crate) struct Daemon(Ending, Lines<BufReader<ChildStdout>>);
 
 impl Daemon {
     pub(crate) fn start(arguments: &[&str]) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_headwater"));
         let command = command.args(arguments).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().expect("it is built");
-        let lines = BufReader::new(child.stdout.take().expect("it is piped")).lines();
+        let mut child = command.spawn().expect("start headwater");
+        let lines = BufReader::new(child.stdout.take().expect("stdout is piped")).lines();
         Self(Ending(child), lines)
     }
 
-    /// Where it listens, once it does.
+    /// Waits for the next `listening` line and returns its address.
     pub(crate) fn address(&mut self) -> SocketAddr {
         self.told("listening ").parse().expect("an address")
     }
 
-    /// What it says next behind these words.
+    /// Waits for the next stdout line that starts with `prefix`, and returns the rest of that line.
     pub(crate) fn told(&mut self, words: &str) -> String {
         let mut lines = self.1.by_ref().map(|line| line.expect("a line"));
         let told = lines.find_map(|line| line.strip_prefix(words).map(str::to_owned));
-        told.unwrap_or_else(|| panic!("it does not say {words:?}"))
+        told.unwrap_or_else(|| panic!("the daemon printed no line that starts with {words:?}"))
     }
 
     fn stop(mut self) {
         let told = Command::new("kill").args(["-TERM", &self.0.0.id().to_string()]).status();
-        assert!(told.expect("there is a kill").success());
-        assert!(self.0.0.wait().expect("it ends").success());
+        assert!(told.expect("run kill").success());
+        assert!(self.0.0.wait().expect("wait for the daemon").success());
     }
 }
 
 #[test]
 #[cfg(unix)]
-fn the_daemon_serves_until_it_is_told_to_stop_and_leaves_nothing_to_put_right() {
+fn sigterm_shuts_daemon_down_cleanly() {
     let dir = directory();
     let path = dir.path().to_str().unwrap();
     let mut daemon = Daemon::start(&["serve", "--dir", path, "--listen", "127.0.0.1:0", "--create-topics", "2"]);
@@ -74,7 +74,7 @@ fn the_daemon_serves_until_it_is_told_to_stop_and_leaves_nothing_to_put_right() 
 
 #[test]
 #[cfg(unix)]
-fn the_daemon_makes_a_topic_for_the_first_who_asks_for_it_unless_it_is_told_not_to() {
+fn daemon_auto_creates_topics_unless_disabled() {
     for (more, partitions) in [(&[][..], Some(1)), (&["--no-create-topics"], None)] {
         let dir = directory();
         let path = dir.path().to_str().unwrap();
@@ -90,7 +90,7 @@ fn the_daemon_makes_a_topic_for_the_first_who_asks_for_it_unless_it_is_told_not_
 
 #[test]
 #[cfg(unix)]
-fn a_daemon_keeps_to_its_disk_budget_and_tells_when_nothing_more_may_go() {
+fn exhausted_disk_budget_rejects_writes_and_prints_alert() {
     let dir = directory();
     let path = dir.path().to_str().unwrap();
     let mut daemon = Daemon::start(&["serve", "--dir", path, "--listen", "127.0.0.1:0", "--disk-budget", "1M"]);
@@ -106,13 +106,13 @@ fn a_daemon_keeps_to_its_disk_budget_and_tells_when_nothing_more_may_go() {
     assert!(alert.contains("disk budget's 1048576 bytes"), "{alert}");
 }
 
-/// Three daemons on one machine that are a cluster.
+/// A cluster of three daemons on this machine.
 #[cfg(unix)]
 struct Three {
     dir: tempfile::TempDir,
-    /// Where the nodes reach each other.
+    /// The `--cluster` address of each node.
     peers: [String; 3],
-    /// Each with where clients reach it.
+    /// The running daemons, each with its client address.
     daemons: Vec<(String, Daemon)>,
 }
 
@@ -122,11 +122,11 @@ impl Three {
 
     fn start() -> Self {
         let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
-        let peers = listeners.map(|listener| listener.local_addr().expect("it is bound").to_string());
+        let peers = listeners.map(|listener| listener.local_addr().expect("the listener is bound").to_string());
         let mut three = Self { dir: directory(), peers, daemons: Vec::new() };
         three.daemons = (0..3).map(|at| three.serve(at, &[])).collect();
         until("all are up", || three.states(0) == ["up"; 3]);
-        // A node knows its own number before the others have its name.
+        // A node's ID can be listed before its name has been replicated.
         until("all have names", || three.nodes(0).iter().all(|node| node["name"].is_string()));
         three
     }
@@ -134,14 +134,14 @@ impl Three {
     fn serve(&self, at: usize, more: &[&str]) -> (String, Daemon) {
         let (data, seeds) = (self.dir.path().join(Self::NAMES[at]), self.peers.join(","));
         let mut arguments =
-            vec!["serve", "--dir", data.to_str().expect("a path of plain letters"), "--listen", "127.0.0.1:0"];
+            vec!["serve", "--dir", data.to_str().expect("the path is UTF-8"), "--listen", "127.0.0.1:0"];
         arguments.extend(["--node", Self::NAMES[at], "--cluster", &self.peers[at], "--seeds", &seeds]);
         arguments.push("--cluster-insecure");
         let mut daemon = Daemon::start(&[&arguments, more].concat());
         (daemon.address().to_string(), daemon)
     }
 
-    /// What a node answers.
+    /// Runs a command against node `at`, and returns its exit code, stdout and stderr.
     fn ask(&self, at: usize, words: &str) -> (i32, String, String) {
         let words = format!("{words} --broker {}", self.daemons[at].0);
         run(&words.split(' ').collect::<Vec<_>>())
@@ -163,13 +163,13 @@ impl Three {
 
 #[test]
 #[cfg(unix)]
-fn daemons_that_know_each_other_are_a_cluster_which_nodes_leave_alive_or_lost() {
+fn cluster_leave_removes_live_node_and_rejects_down_node() {
     let mut three = Three::start();
     assert!(three.nodes(0).iter().map(|node| node["name"].as_str()).eq(Three::NAMES.map(Some)));
     let (code, _, told) = three.ask(0, "cluster leave --node d");
     assert!(code == 3 && told.contains("\"d\""), "{code}: {told}");
 
-    // It is asked itself, and hears of its own end from another.
+    // The request goes to the leaving node, so the client must learn of the removal from another node.
     let (code, said, told) = three.ask(2, "cluster leave --node c");
     assert!(code == 0 && said.starts_with("c has left"), "{code}: {told}");
     assert_eq!(three.states(0), ["up"; 2]);
@@ -182,44 +182,44 @@ fn daemons_that_know_each_other_are_a_cluster_which_nodes_leave_alive_or_lost() 
 
 #[test]
 #[cfg(unix)]
-fn a_lost_node_is_taken_out_and_the_last_resort_is_for_the_last_one() {
+fn cluster_remove_and_recover_alone_handle_lost_nodes() {
     let mut three = Three::start();
     three.daemons.truncate(2);
     assert_eq!(three.ask(0, "cluster remove c --json").1, "{\"node\":3,\"name\":\"c\",\"done\":\"removed\"}\n");
     assert_eq!(three.states(1), ["up"; 2]);
     assert_eq!(three.ask(0, "topics create orders").0, 0);
-    until("both have it", || three.ask(1, "topics --json").1.contains("orders"));
+    until("the second node lists the topic", || three.ask(1, "topics --json").1.contains("orders"));
 
     let lost = three.nodes(0)[0]["cluster"].as_str().expect("an id").to_owned();
     three.daemons.clear();
     let left = three.serve(1, &["--recover-alone", &lost]);
     three.daemons.push(left);
-    until("it goes on alone", || three.ask(0, "produce orders paid").0 == 0);
+    until("the recovered node accepts writes", || three.ask(0, "produce orders paid").0 == 0);
     assert!(three.nodes(0).iter().map(|node| node["name"].as_str()).eq([Some("b")]));
     assert_ne!(three.nodes(0)[0]["cluster"], *lost);
 }
 
-/// A pipe that feeds a topic, or drains one, is not to be looked after each time that a node is restarted.
+/// A shell pipeline that produces or consumes must keep running while nodes restart.
 #[test]
 #[cfg(unix)]
-fn producing_and_consuming_outlive_the_node_that_they_talk_to() {
+fn produce_and_consume_survive_restart_of_each_node() {
     let mut three = Three::start();
     assert_eq!(three.ask(1, "topics create orders --partitions 6").0, 0);
     let all = three.daemons.iter().map(|(address, _)| address.as_str()).collect::<Vec<_>>().join(",");
     let start = |words: &str| {
         let words = format!("{words} --broker {all}");
         let mut command = program(&words.split(' ').collect::<Vec<_>>());
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it is built")
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("start headwater")
     };
     let mut producing = start("produce orders --separator : --acks replicated");
     let consuming = ["consume orders --follow", "consume orders --follow --group billing"].map(start);
     let mut readers = consuming.map(|mut child| {
-        let lines = BufReader::new(child.stdout.take().expect("it is piped")).lines();
+        let lines = BufReader::new(child.stdout.take().expect("stdout is piped")).lines();
         (Ending(child), lines.map(|line| line.expect("a line")))
     });
-    let mut input = producing.stdin.take().expect("it is piped");
+    let mut input = producing.stdin.take().expect("stdin is piped");
     let mut send = |numbers: std::ops::Range<u32>| {
-        numbers.for_each(|number| writeln!(input, "{number}:{number}").expect("it reads"));
+        numbers.for_each(|number| writeln!(input, "{number}:{number}").expect("write to the producer's stdin"));
     };
     let expected = |numbers: std::ops::Range<u32>| numbers.map(|number| number.to_string()).collect::<BTreeSet<_>>();
     send(0..300);
@@ -227,29 +227,29 @@ fn producing_and_consuming_outlive_the_node_that_they_talk_to() {
         assert_eq!(lines.take(300).collect::<BTreeSet<_>>(), expected(0..300));
     }
     let [(_once, once), (_group, group)] = &mut readers;
-    // Each of them in its turn, so that one is the group's coordinator.
+    // Restart every node in turn, so that one of the restarts hits the group coordinator.
     for at in 0..3 {
         let numbers = 300 * (at as u32 + 1)..300 * (at as u32 + 2);
         drop(three.daemons.remove(at));
         send(numbers.clone());
-        assert_eq!(once.take(300).collect::<BTreeSet<_>>(), expected(numbers.clone()), "each comes once");
-        // What was not committed comes again.
+        assert_eq!(once.take(300).collect::<BTreeSet<_>>(), expected(numbers.clone()), "each record is delivered once");
+        // The group may deliver uncommitted records again, so tolerate duplicates.
         let mut missing = expected(numbers);
         while !missing.is_empty() {
-            missing.remove(&group.next().expect("it goes on"));
+            missing.remove(&group.next().expect("the group consumer is still running"));
         }
-        until("it is missed", || three.in_sync(0).into_iter().eq((0..3).map(|node| if node == at { 0 } else { 6 })));
+        until("the stopped node is out of sync", || three.in_sync(0).into_iter().eq((0..3).map(|node| if node == at { 0 } else { 6 })));
         let again = three.serve(at, &[]);
         three.daemons.insert(at, again);
         until("all are up", || three.states(at) == ["up"; 3]);
-        until("it has caught up", || three.in_sync(at) == [6; 3]);
+        until("the restarted node is in sync", || three.in_sync(at) == [6; 3]);
     }
     drop(input);
-    assert!(producing.wait().expect("it ends").success());
+    assert!(producing.wait().expect("wait for the producer").success());
 }
 
 #[test]
-fn a_daemon_with_the_name_of_another_says_why_it_takes_no_part() {
+fn daemon_with_duplicate_node_name_reports_join_failure() {
     let (dir, listener) = (directory(), TcpListener::bind("127.0.0.1:0").unwrap());
     let seed = listener.local_addr().unwrap().to_string();
     drop(listener);
@@ -264,12 +264,12 @@ fn a_daemon_with_the_name_of_another_says_why_it_takes_no_part() {
     let mut said = BufReader::new(twin.0.0.stderr.take().unwrap()).lines();
     let (tell, told) = channel();
     std::thread::spawn(move || tell.send(said.next()));
-    let words = told.recv_timeout(Duration::from_secs(30)).expect("it says something").unwrap().unwrap();
-    assert!(words.contains("takes no part") && words.contains(&seed), "{words}");
+    let words = told.recv_timeout(Duration::from_secs(30)).expect("the second daemon prints an error").unwrap().unwrap();
+    assert!(words.contains("is not participating") && words.contains(&seed), "{words}");
 }
 
 #[test]
-fn the_daemon_says_how_to_be_reached_from_elsewhere() {
+fn insecure_listener_error_mentions_allow_insecure() {
     let dir = directory();
     let mut daemon = Daemon::start(&["serve", "--dir", dir.path().to_str().unwrap(), "--listen", "0.0.0.0:0"]);
     let mut words = String::new();

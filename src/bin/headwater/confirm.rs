@@ -1,4 +1,4 @@
-//! What cannot be taken back is asked for once more.
+//! The confirmation prompt for destructive commands.
 
 use std::io::{IsTerminal, stderr, stdin};
 
@@ -8,16 +8,16 @@ use crate::exit::{Exit, Failure};
 
 #[derive(Args)]
 pub(crate) struct Consent {
-    /// Does not ask, where it would ask on a terminal
+    /// Skip the confirmation prompt, which appears only on a terminal
     #[arg(long, short)]
     yes: bool,
 }
 
 impl Consent {
-    /// Asks a person at a terminal. Where there is none, the command line has said what is wanted.
+    /// Prompts for confirmation, unless `--yes` was given or stdin or stderr is not a terminal.
     ///
     /// # Errors
-    /// Whoever says no.
+    /// Fails with exit code 1 if the answer is not yes, or if the terminal cannot be read.
     pub(crate) fn ask(&self, what: &str) -> Result<(), Failure> {
         if self.yes || !(stdin().is_terminal() && stderr().is_terminal()) {
             return Ok(());
@@ -27,7 +27,7 @@ impl Consent {
         stdin().read_line(&mut answer).map_err(|error| Failure::file("the terminal", &error))?;
         match answer.trim() {
             "y" | "Y" | "yes" => Ok(()),
-            _ => Err(Failure::new(Exit::Failed, "declined", "nothing was done")),
+            _ => Err(Failure::new(Exit::Failed, "declined", "cancelled; nothing was changed")),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! How a command ends: a number for scripts, and words for people.
+//! Exit codes and error messages of the command-line tool.
 
 use std::fmt::Display;
 use std::io::{self, Write, stderr};
@@ -9,25 +9,25 @@ use headwater::client::{ClientError, Mismatch};
 use headwater::{Error, fault::ErrorCode};
 use serde::Serialize;
 
-/// What the numbers mean, for the help and the manual page.
+/// The list of exit codes that `--help` and the man page show.
 pub(crate) const EXIT_CODES: &str = "\
 Exit codes:
-  0  done; also where whoever read the output has gone
-  1  failed, and none of the others says why; also where you have answered no
-  2  the command line makes no sense
-  3  a topic, group, partition, user, quota, node, file or directory is not there
-  4  something is in the way: a directory in use, a topic that exists, a group with members
-  5  damage was found
-  6  the broker cannot be reached, or does not answer as one
-  7  whoever asks has no permission, or the wrong password
-  130  Ctrl-C, or another signal to end, came before it was done";
+  0  success, or the output pipe was closed by its reader
+  1  any other failure, or a confirmation prompt was declined
+  2  invalid arguments
+  3  a topic, group, partition, ACL, user, quota, node, file or directory was not found
+  4  conflict: the directory is in use, the topic exists, or the group has members
+  5  corrupt data was found
+  6  the broker is unreachable or sent an invalid response
+  7  authentication failed or permission was denied
+  130  interrupted by Ctrl-C or another termination signal";
 
-/// What is said where the options for TLS are of no use.
+/// The error message for TLS options in a build without the `tls` feature.
 #[cfg(not(feature = "tls"))]
-pub(crate) const NO_TLS: &str = "this program was built without TLS, which needs a C compiler: \
-                                 `cargo install --path . --features cli,tls` builds one that has it";
+pub(crate) const NO_TLS: &str = "this build of headwater has no TLS support; rebuild it with \
+                                 `cargo install --path . --features cli,tls`, which needs a C compiler";
 
-/// A failure's number.
+/// The process exit code of a failed command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Exit {
     Failed = 1,
@@ -37,18 +37,18 @@ pub(crate) enum Exit {
     Damaged = 5,
     Unreachable = 6,
     Denied = 7,
-    /// As shells have it for a program that SIGINT has ended.
+    /// The code that shells report for a process killed by SIGINT (128 + 2).
     Stopped = 130,
 }
 
-/// Why a command ended early.
+/// The reason why a command ended early.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// Whoever read the output has gone. That is no failure.
+    /// The reader of stdout closed the pipe. The process exits with code 0.
     NobodyReads,
     Because {
         exit: Exit,
-        /// One word for scripts, as [`Error::kind`] has it.
+        /// A stable identifier for scripts, in the style of [`Error::kind`].
         kind: &'static str,
         words: String,
     },
@@ -59,23 +59,23 @@ impl Failure {
         Self::Because { exit, kind, words: words.into() }
     }
 
-    /// The command line is understood, and makes no sense.
+    /// Returns an error for invalid arguments (exit code 2).
     pub(crate) fn usage(words: impl Into<String>) -> Self {
         Self::new(Exit::Usage, "usage", words)
     }
 
-    /// An operation on a file of the user's failed.
+    /// Returns an I/O error that names the file. A missing file gets exit code 3.
     pub(crate) fn file(path: impl Display, error: &io::Error) -> Self {
         let exit = if error.kind() == io::ErrorKind::NotFound { Exit::NotFound } else { Exit::Failed };
         Self::new(exit, "io", format!("{path}: {error}"))
     }
 
-    /// Somebody has said that it is enough before it was done.
+    /// Returns the error for a command that a signal interrupted (exit code 130).
     pub(crate) fn stopped() -> Self {
-        Self::new(Exit::Stopped, "stopped", "stopped before the end")
+        Self::new(Exit::Stopped, "stopped", "stopped by a signal before the command finished")
     }
 
-    /// The same, with more to say about it.
+    /// Appends `more` to the error message, after a semicolon.
     pub(crate) fn and(self, more: impl Display) -> Self {
         match self {
             Self::Because { exit, kind, words } => Self::Because { exit, kind, words: format!("{words}; {more}") },
@@ -83,12 +83,12 @@ impl Failure {
         }
     }
 
-    /// Says why, and gives the number.
+    /// Prints the error to stderr and returns the exit code.
     pub(crate) fn tell(&self, is_json: bool) -> ExitCode {
         let Self::Because { exit, kind, words } = self else { return ExitCode::SUCCESS };
         if is_json {
             let told = serde_json::to_string(&Told { error: kind, message: words });
-            note(told.expect("texts are JSON"));
+            note(told.expect("a struct of strings always serializes to JSON"));
         } else {
             let lines: Vec<String> = words.lines().map(harmless).collect();
             note(format_args!("{} {}", style("headwater:").red().bold().for_stderr(), lines.join("\n")));
@@ -97,13 +97,13 @@ impl Failure {
     }
 }
 
-/// A text as a terminal may be given it. Names are up to clients, and control characters would do what these want.
+/// Escapes control characters, so that a name chosen by a client cannot inject terminal escape sequences.
 pub(crate) fn harmless(text: &str) -> String {
     let show = |letter: char| if letter.is_control() { letter.escape_default().to_string() } else { letter.into() };
     text.chars().map(show).collect()
 }
 
-/// Tells people something on the standard error. Where nobody reads it, that is no failure.
+/// Prints a line to stderr. Unlike `eprintln!`, this does not panic if stderr is closed.
 pub(crate) fn note(words: impl Display) {
     let _ = writeln!(stderr(), "{words}");
 }
@@ -114,17 +114,17 @@ struct Told<'a> {
     message: &'a str,
 }
 
-/// Errors of the standard output. Those of files have a name to be told with: see [`Failure::file`].
+/// Converts an error from writing to stdout. For files, use [`Failure::file`], which includes the path.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::BrokenPipe => Self::NobodyReads,
-            _ => Self::new(Exit::Failed, "io", format!("the output cannot be written: {error}")),
+            _ => Self::new(Exit::Failed, "io", format!("cannot write the output: {error}")),
         }
     }
 }
 
-/// What is wrong with the command line, without what it says to people besides.
+/// Converts an argument parsing error, dropping clap's `error:` prefix and usage text.
 impl From<clap::Error> for Failure {
     fn from(error: clap::Error) -> Self {
         let words = error.render().to_string();
@@ -142,20 +142,20 @@ impl From<Error> for Failure {
         };
         let words = match error {
             Error::UnknownTopic { topic } => {
-                format!("there is no topic {topic:?}; `headwater topics create {topic}` makes it")
+                format!("topic {topic:?} does not exist; create it with `headwater topics create {topic}`")
             }
-            Error::TopicExists { topic } => format!("topic {topic:?} exists already"),
+            Error::TopicExists { topic } => format!("topic {topic:?} already exists"),
             Error::Locked { path, holder } => {
                 let holder = holder.map(|process| format!(" (process {process})")).unwrap_or_default();
                 format!(
-                    "{} is in use by another broker{holder}: if that is `headwater serve`, ask it with `--broker HOST:PORT`; \
-                     `headwater dump` and `headwater verify` look at the files all the same",
+                    "{} is in use by another broker{holder}; if that is `headwater serve`, connect to it with \
+                     `--broker HOST:PORT`; `headwater dump` and `headwater verify` can read a directory that is in use",
                     path.display()
                 )
             }
             Error::Damaged(damage) => format!(
-                "{} is damaged at byte {} ({}): offsets {} to {} of {} cannot be read; restore the file, or go on \
-                 without them with `--on-damage skip`; `headwater dump` shows what lies behind",
+                "{} is corrupt at byte {} ({}): offsets {}..{} of {} cannot be read; restore the file from a backup, \
+                 or skip these records with `--on-damage skip`; `headwater dump` prints the readable records",
                 damage.path.display(),
                 damage.position,
                 damage.reason,
@@ -174,8 +174,8 @@ impl From<ClientError> for Failure {
         let (kind, way_out) = match &error {
             ClientError::Refused { code: ErrorCode::SECURITY_DISABLED, .. } => (
                 "no_acls",
-                "; the first ACL is added by a super user, or on the directory while no broker has it: `headwater acls add \
-                 --dir DIR`; or have `headwater serve` --deny-by-default",
+                "; add the first ACL as a super user, or stop the broker and run `headwater acls add --dir DIR`, \
+                 or start `headwater serve` with --deny-by-default",
             ),
             ClientError::Refused { code, .. } => (kind_of(*code), ""),
             ClientError::Mismatch { mismatch, .. } => way_out(mismatch),
@@ -185,27 +185,27 @@ impl From<ClientError> for Failure {
     }
 }
 
-/// What to do about a broker that wants to be spoken to in another way.
+/// Returns the error kind and a hint for TLS or SASL options that do not match the broker's listener.
 fn way_out(mismatch: &Mismatch) -> (&'static str, &'static str) {
     match mismatch {
         Mismatch::WantsTls => (
             "unreachable",
-            ": if it has TLS, say --tls, and --tls-ca FILE if you have an authority of your own; a cluster's node hangs up, too, \
-             while it is out of touch with the others",
+            "; if the listener uses TLS, pass --tls, or --tls-ca FILE for a private CA; a cluster node also closes \
+             connections while it cannot reach a quorum",
         ),
-        Mismatch::SpeaksNoTls => ("unreachable", ": leave out --tls, or take the port that has it"),
+        Mismatch::SpeaksNoTls => ("unreachable", "; omit the --tls options, or connect to a TLS listener"),
         Mismatch::Certificate { .. } => {
-            ("unreachable", "; --tls-ca FILE names who has signed it, and --broker has to name the host as it does")
+            ("unreachable", "; pass its CA with --tls-ca FILE, and give --broker a host name that is in the certificate")
         }
-        Mismatch::WantsCertificate => ("denied", ": --tls-cert and --tls-key show one"),
-        Mismatch::WantsLogin => ("denied", ": say --user NAME"),
-        Mismatch::KnowsNoLogins => ("unreachable", " there: leave out --user"),
-        Mismatch::Mechanism { .. } => ("denied", "; --mechanism takes one of them"),
+        Mismatch::WantsCertificate => ("denied", "; pass a client certificate with --tls-cert and --tls-key"),
+        Mismatch::WantsLogin => ("denied", "; pass --user NAME"),
+        Mismatch::KnowsNoLogins => ("unreachable", "; omit --user"),
+        Mismatch::Mechanism { .. } => ("denied", "; select one with --mechanism"),
         _ => ("unreachable", ""),
     }
 }
 
-/// The word that an error of the broker's has where it is in this process.
+/// Maps a Kafka error code to the [`Error::kind`] that the same failure has with `--dir`.
 fn kind_of(code: ErrorCode) -> &'static str {
     match code {
         ErrorCode::UNKNOWN_TOPIC_OR_PARTITION | ErrorCode::UNKNOWN_TOPIC_ID => "unknown_topic",

@@ -1,6 +1,6 @@
-//! The program `headwater`: topics, groups and files from the command line, and the broker as a daemon. It calls the
-//! public API and nothing else.
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "it is a program")]
+//! The `headwater` command-line tool: runs a broker and manages topics, groups and data files. It uses only the public
+//! API of the library.
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command-line tool prints to stdout and stderr")]
 
 mod exit;
 mod output;
@@ -36,13 +36,14 @@ use crate::commands::users;
 use crate::exit::{EXIT_CODES, Failure};
 use crate::output::{EVERYWHERE, Output};
 
-/// An event log: topics, groups and files from the command line, and the broker as a daemon.
+/// Run a Kafka-compatible broker, and manage its topics, consumer groups and data files
 ///
-/// Commands work on a directory (`--dir`, by default `data`), or ask a broker that runs (`--broker`).
+/// Most commands either open a data directory themselves (`--dir`, default `data`) or connect to a running broker
+/// (`--broker`).
 #[derive(Parser)]
 #[command(name = "headwater", version, after_long_help = EXIT_CODES)]
 struct Cli {
-    /// Writes JSON, an object a line, also what went wrong
+    /// Print results and errors as JSON, one object per line
     #[arg(long, global = true, help_heading = EVERYWHERE)]
     json: bool,
     #[command(subcommand)]
@@ -51,41 +52,41 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Serves the topics of a directory to Kafka clients until SIGTERM, SIGINT or SIGHUP.
+    /// Serve a data directory to Kafka clients until SIGTERM, SIGINT or SIGHUP
     ///
-    /// Prints `listening ADDR` once clients can connect; under systemd, use `Type=notify`.
+    /// Prints `listening ADDR` once clients can connect. Under systemd, use `Type=notify`.
     Serve(serve::Serve),
-    /// Tells how a cluster is, and has nodes leave it
+    /// Show the status of a cluster, or remove a node from it
     Cluster(cluster::Cluster),
-    /// Lists, describes, makes, alters and deletes topics
+    /// List, describe, create, alter and delete topics
     Topics(topics::Topics),
-    /// Sends a record, or one for each line of the standard input
+    /// Send one record, or one record per line of standard input
     Produce(produce::Produce),
-    /// Writes the records of a topic
+    /// Print the records of a topic
     Consume(consume::Consume),
-    /// Lists, describes, resets and deletes consumer groups
+    /// List, describe, reset and delete consumer groups
     Groups(At<groups::Command>),
-    /// Lists, adds and removes ACLs: who may do what
+    /// List, add and remove access control lists (ACLs)
     Acls(At<acls::Command>),
-    /// Lists, adds and removes users, who can log in where a broker wants that
+    /// List, add and remove the users that can authenticate with SASL
     Users(At<users::Command>),
-    /// Lists, sets and removes quotas: who may have how much in a second
+    /// List, set and remove quotas on byte and request rates
     Quotas(At<quotas::Command>),
-    /// Makes records of a file of CSV or JSON lines
+    /// Import a CSV or JSON Lines file into a topic
     Import(import::Import),
-    /// Writes the records of a topic to a file
+    /// Export the records of a topic to a file
     Export(export::Export),
-    /// Writes what a directory's files hold, without a broker, around damage
+    /// Print the records in a data directory without a broker, reporting and skipping corrupt ranges
     Dump(dump_verify::Dump),
-    /// Checks every byte of a directory's files, without a broker
+    /// Check a data directory for corruption without a broker
     Verify(dump_verify::Files),
-    /// Writes a consistent copy of a data directory, also while a broker has it
+    /// Write a consistent copy of a data directory, even while a broker is using it
     Backup(backup::Backup),
-    /// Measures how fast this machine, or a broker, is
+    /// Measure the throughput and latency of this machine or of a broker
     Perf(perf::Perf),
-    /// Writes completions for a shell
+    /// Print a shell completion script
     Completions(man::Completions),
-    /// Writes the manual page
+    /// Generate man pages
     Man(man::Manual),
 }
 
@@ -99,7 +100,7 @@ fn main() -> ExitCode {
     };
     let mut output = Output::new(cli.json);
     let ended = run(&cli.command, &mut output);
-    // What was found before a failure is told before it.
+    // Flush first, so that partial results appear before the error message.
     let written = output.flush().map_err(Failure::from);
     match ended.and(written) {
         Ok(()) => ExitCode::SUCCESS,

@@ -1,4 +1,4 @@
-//! What goes to the standard output: a JSON object a line, or columns and sentences for people.
+//! Command output on stdout: tables and text, or one JSON object per line with `--json`.
 
 use std::fmt::Display;
 use std::io::{self, BufWriter, Stdout, Write};
@@ -8,18 +8,18 @@ use serde::Serialize;
 
 use crate::exit::{Failure, harmless};
 
-/// Above the options that all commands have, so that each one's own stand together.
-pub(crate) const EVERYWHERE: &str = "Options of all commands";
+/// The help heading for options that commands share, which separates them from a command's own options.
+pub(crate) const EVERYWHERE: &str = "Common options";
 
-/// The standard output.
+/// Buffered stdout, in text or JSON mode.
 pub(crate) struct Output {
     out: BufWriter<Stdout>,
     is_json: bool,
 }
 
-/// A line of a table. As JSON it has the names of its fields, which stay from release to release.
+/// A table row. Its field names are the JSON keys, so they must stay stable across releases.
 pub(crate) trait Row: Serialize {
-    /// The columns' names.
+    /// The column headings.
     const HEAD: &'static [&'static str];
 
     fn cells(&self) -> Vec<String>;
@@ -34,7 +34,7 @@ impl Output {
         self.is_json
     }
 
-    /// Writes a table, or an object for each row.
+    /// Writes `rows` as an aligned table, or as one JSON object per row.
     pub(crate) fn table<R: Row>(&mut self, rows: &[R]) -> Result<(), Failure> {
         if self.is_json {
             return rows.iter().try_for_each(|row| self.json(row));
@@ -51,7 +51,7 @@ impl Output {
         Ok(())
     }
 
-    /// Writes what was removed, and that it was.
+    /// Writes rows that were removed: as a table under `removed:`, or as JSON objects with `"done":"removed"`.
     pub(crate) fn removed<R: Row>(&mut self, rows: &[R]) -> Result<(), Failure> {
         #[derive(Serialize)]
         struct Removed<'a, R> {
@@ -66,7 +66,7 @@ impl Output {
         self.table(rows)
     }
 
-    /// Writes an object, or says the same to people.
+    /// Writes one line: `object` in JSON mode, and the given text otherwise.
     pub(crate) fn say(&mut self, object: &impl Serialize, words: impl Display) -> Result<(), Failure> {
         if self.is_json { self.json(object) } else { Ok(writeln!(self.out, "{words}")?) }
     }
@@ -87,7 +87,7 @@ impl Write for Output {
     }
 }
 
-/// How a column of a table is set.
+/// The width and alignment of a table column.
 struct Column {
     width: usize,
     is_of_numbers: bool,
@@ -98,7 +98,7 @@ impl Column {
         let cells = || rows.iter().map(|row| &row[at]);
         let width = cells().map(|cell| cell.chars().count()).chain([name.len()]).max().unwrap_or(0);
         let is_number = |cell: &String| cell.bytes().all(|byte| byte.is_ascii_digit());
-        // A dash stands where there is none.
+        // A dash marks a missing value and does not affect the alignment.
         let mut known = cells().filter(|cell| *cell != "-").peekable();
         Self { width, is_of_numbers: known.peek().is_some() && known.all(is_number) }
     }

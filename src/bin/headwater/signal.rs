@@ -1,4 +1,4 @@
-//! Ctrl-C, for commands that would go on for ever: the first one ends them in good order, the second at once.
+//! Handling of Ctrl-C and termination signals. The first signal requests a graceful stop; the second exits immediately.
 
 use std::process::exit;
 use std::sync::OnceLock;
@@ -8,35 +8,37 @@ use std::time::Duration;
 
 use crate::exit::{Exit, Failure, note};
 
-/// How long a command may take to end in good order.
+/// The time that [`StopSignal::install_with_deadline`] allows for a graceful stop.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// For whoever waits deep within something, and has no [`Stop`].
+/// Set by the first signal. Retry loops that have no access to the [`StopSignal`] check it.
 static TOLD: OnceLock<()> = OnceLock::new();
 
-/// Whether somebody has said that it is enough.
+/// Returns whether a termination signal has arrived.
 pub(crate) fn is_told() -> bool {
     TOLD.get().is_some()
 }
 
-/// Whether somebody has said that it is enough: then the receiver is gone, and the next signal ends the program.
+/// The receiver of termination signals. It is dropped once a signal has been seen, so the next signal exits the
+/// process.
 pub(crate) struct Stop(Option<Receiver<()>>);
 
 impl Stop {
-    /// Listens from now on, for a command that may wait for a broker: told to stop, it does within a few seconds.
+    /// Installs the signal handler, and exits the process if the command is still running [`GRACE`] after a signal.
+    /// Commands that can block on a broker use this.
     pub(crate) fn listen_briefly() -> Result<Self, Failure> {
         Self::listen_and(|| {
             let end = || {
                 sleep(GRACE);
-                note("stopped while it waited: what was on its way may be done or not");
+                note("stopped by a signal while waiting; requests in flight may or may not have completed");
                 exit(130)
             };
-            // Without a thread the second signal does it.
+            // If the thread cannot be spawned, a second signal still exits the process.
             let _ = Builder::new().spawn(end);
         })
     }
 
-    /// Listens from now on.
+    /// Installs the signal handler, with no time limit for the graceful stop.
     pub(crate) fn listen() -> Result<Self, Failure> {
         Self::listen_and(|| {})
     }
@@ -61,9 +63,10 @@ impl Stop {
         self.0.is_none()
     }
 
-    /// Waits until somebody does, for at most so long; true if somebody did.
+    /// Blocks for up to `wait` and returns whether a stop has been requested.
     pub(crate) fn wait(&mut self, wait: Duration) -> bool {
-        // Any other error says that the handler is gone, and with it the way to be told.
+        // A disconnected channel means that the handler is gone and no signal can arrive, so treat it as a stop
+        // request.
         if self.0.as_ref().is_none_or(|told| told.recv_timeout(wait) != Err(RecvTimeoutError::Timeout)) {
             self.0 = None;
         }

@@ -1,4 +1,4 @@
-//! The options with which `headwater serve` is a node of a cluster.
+//! The options that run `headwater serve` as a cluster node.
 
 use std::num::NonZeroU64;
 #[cfg(feature = "tls")]
@@ -12,53 +12,54 @@ use headwater::{Broker, BrokerBuilder, Cluster, Error};
 use crate::exit::{Failure, note};
 
 #[derive(Args)]
-#[command(next_help_heading = "Options for a node of a cluster")]
+#[command(next_help_heading = "Cluster options")]
 pub(crate) struct Node {
-    /// Makes the broker a node of a cluster, under a name that no other node has
+    /// Run as a cluster node with this name, which must be unique in the cluster
     #[arg(long, value_name = "NAME", requires = "cluster")]
     node: Option<String>,
-    /// Where the other nodes reach this one. Clients come by --listen
+    /// Address for traffic between nodes. Clients connect to --listen instead
     #[arg(long, value_name = "ADDR", requires = "node")]
     cluster: Option<String>,
-    /// Where nodes of the cluster are, or will be. Where there is no cluster yet they found one together
+    /// Comma-separated --cluster addresses of other nodes; may include this node. The node joins their cluster, or
+    /// bootstraps a new one with them
     #[arg(long, value_name = "ADDR,…", value_delimiter = ',', requires = "node")]
     seeds: Vec<String>,
-    /// How many of the seeds, from the first on, found the cluster [default: all]
+    /// Bootstrap a new cluster from the first NODES seeds [default: all seeds]
     #[arg(long, value_name = "NODES", requires = "seeds")]
     bootstrap_expect: Option<u32>,
-    /// Into how many Raft groups a new cluster divides its partitions; it stays so [default: one for each founder]
+    /// Number of Raft groups that a new cluster spreads its partitions over. Cannot be changed later [default: one per
+    /// initial node, at least 2]
     #[arg(long, value_name = "COUNT", requires = "node")]
     shards: Option<u32>,
-    /// How many nodes of a new cluster have each shard, 3 or 5; with more nodes each has a part [default: 5]
+    /// Number of replicas of each shard in a new cluster: 3 or 5. Cannot be changed later [default: 5]
     #[arg(long, value_name = "NODES", requires = "node")]
     replication_factor: Option<u32>,
-    /// The most that this node fetches in a second of the records that it lacks [default: no limit]
+    /// Limit the rate at which this node fetches missing records, in bytes per second [default: no limit]
     #[arg(long, value_name = "BYTES", requires = "node")]
     catch_up_rate: Option<NonZeroU64>,
-    /// The last resort, once, where most nodes are lost for ever: this one goes on alone, as another cluster. What the others
-    /// had decided and it had not heard of is lost, though it was acked. ID is that of the lost cluster, as `headwater
-    /// cluster status` shows it
+    /// Force a new cluster from this node after a quorum is permanently lost. Acknowledged records that had not reached
+    /// this node are lost. Use this once, as a last resort. ID is the old cluster's ID, from `headwater cluster status`
     #[arg(long, value_name = "ID", requires = "node")]
     recover_alone: Option<String>,
-    /// Nodes talk in the clear and believe whoever comes: for a network where nobody else is
+    /// Allow traffic between nodes without TLS and authentication. Use this only on a trusted network
     #[arg(long, requires = "node")]
     cluster_insecure: bool,
-    /// The node's certificate, a file in PEM
+    /// This node's TLS certificate for traffic between nodes (PEM)
     #[cfg(feature = "tls")]
     #[arg(long, value_name = "FILE", requires_all = ["node", "cluster_key", "cluster_ca"], conflicts_with = "cluster_insecure")]
     cluster_cert: Option<PathBuf>,
-    /// The certificate's private key
+    /// Private key for --cluster-cert (PEM)
     #[cfg(feature = "tls")]
     #[arg(long, value_name = "FILE", requires = "cluster_cert")]
     cluster_key: Option<PathBuf>,
-    /// Who signs the nodes' certificates
+    /// CA certificate that signs the certificates of all nodes (PEM)
     #[cfg(feature = "tls")]
     #[arg(long, value_name = "FILE", requires = "cluster_cert")]
     cluster_ca: Option<PathBuf>,
 }
 
 impl Node {
-    /// Opens the broker: alone, or as one of several.
+    /// Opens the broker: as a cluster node if `--node` was given, and standalone otherwise.
     pub(crate) fn open(&self, builder: BrokerBuilder) -> Result<Broker, Failure> {
         let (Some(name), Some(address)) = (&self.node, &self.cluster) else { return Ok(builder.open()?) };
         let founders = self.bootstrap_expect.unwrap_or(self.seeds.len().max(1) as u32);
@@ -78,15 +79,15 @@ impl Node {
         }
         let broker = builder.cluster(cluster).open().map_err(|error| match error {
             Error::InvalidConfig { setting: "cluster", .. } => Failure::usage(
-                "how the nodes trust each other must be said: --cluster-cert with --cluster-key and --cluster-ca, for \
-                 which the program is built with the feature `tls`, or --cluster-insecure where nobody else is on the network",
+                "traffic between nodes is not secured; pass --cluster-cert, --cluster-key and --cluster-ca (in a build \
+                 with the `tls` feature), or --cluster-insecure on a trusted network",
             ),
             error => error.into(),
         })?;
         if self.recover_alone.is_some() {
             note(format_args!(
-                "{name} is a cluster of its own now; start it without --recover-alone from here on. The others join it \
-                 with empty directories and {address} as a seed"
+                "node {name} has formed a new cluster; omit --recover-alone from now on, and start the other nodes \
+                 with empty data directories and `--seeds {address}`"
             ));
         }
         Ok(broker)

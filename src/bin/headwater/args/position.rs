@@ -1,4 +1,4 @@
-//! A place in a topic as people say it: an offset, a time, or an end.
+//! Parsing of log positions (an offset, a time, `earliest` or `latest`) and of timestamps.
 
 use std::time::SystemTime;
 
@@ -8,22 +8,23 @@ use jiff::tz::TimeZone;
 
 use crate::args::units::span;
 
-/// Reads `earliest`, `latest`, an offset, or what [`time`] reads but for numbers.
+/// Parses `earliest`, `latest`, an offset, or a time as accepted by [`time`]. A plain number is always an offset.
 pub(crate) fn place(text: &str) -> Result<Start, String> {
     match text {
         "earliest" => Ok(Start::Earliest),
         "latest" => Ok(Start::Latest),
-        offset if is_number(offset) => offset.parse().map(Start::Offset).map_err(|_| format!("{text} is no offset")),
+        offset if is_number(offset) => offset.parse().map(Start::Offset).map_err(|_| format!("offset {text} is too large")),
         moment => time(moment).map(Start::Timestamp),
     }
 }
 
-/// Reads a time: how long ago (`-90s`, `-15m`, `-1h`, `-7d`, `-2w`), a date, a date with a time of day, which are UTC unless
-/// they say otherwise, or milliseconds since 1970.
+/// Parses a relative time (`-90s`, `-15m`, `-1h`, `-7d`, `-2w`), a date, a date and time, or Unix milliseconds. Dates
+/// and times without a UTC offset are in UTC.
 pub(crate) fn time(text: &str) -> Result<Timestamp, String> {
     let refuse = || {
         format!(
-            "{text:?} is neither a place nor a time; such are 42, 2013-06-01, 2013-06-01T08:30, -1h, earliest, latest"
+            "{text:?} is not a valid time or position; use a time such as 2013-06-01, 2013-06-01T08:30 or -1h; a \
+             position may also be an offset, earliest or latest"
         )
     };
     if let Some(ago) = text.strip_prefix('-').and_then(|ago| span(ago).ok()) {
@@ -39,7 +40,8 @@ pub(crate) fn time(text: &str) -> Result<Timestamp, String> {
     of_zone(text).or_else(|| in_utc(text)).map(|time| Timestamp(time.as_millisecond())).ok_or_else(refuse)
 }
 
-/// A time as [`time`] reads it back: `2013-06-01T04:00:00Z`.
+/// Formats a timestamp in UTC, such as `2013-06-01T04:00:00Z`, or as Unix milliseconds if it is outside the calendar's
+/// range.
 pub(crate) fn show(time: Timestamp) -> String {
     jiff::Timestamp::from_millisecond(time.0).map_or_else(|_| time.0.to_string(), |time| time.to_string())
 }
@@ -53,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_is_an_offset_a_time_or_an_end() {
+    fn position_parses_offsets_times_earliest_and_latest() {
         let june = Timestamp(1_370_044_800_000);
         for (text, expected) in [
             ("42", Start::Offset(42)),

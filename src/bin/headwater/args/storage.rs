@@ -7,14 +7,15 @@ use headwater::{Broker, BrokerBuilder, OnDamage};
 
 use crate::args::units::amount;
 
-const HEADING: &str = "Options for a data directory";
+const HEADING: &str = "Data directory options";
 
 #[derive(Args)]
 pub(crate) struct Storage {
-    /// What to do about corrupt records. A cluster node ignores this and repairs them from the others [default: refuse]
+    /// How to handle corrupt records. A cluster node ignores this and repairs them from other replicas [default:
+    /// refuse]
     #[arg(long, alias = "on-corruption", value_name = "POLICY", global = true, help_heading = HEADING)]
     on_damage: Option<Policy>,
-    /// Refuse writes that would leave less than this free on the disk: bytes, also with K, M or G [default: 64M]
+    /// Reject writes that would leave less than this many bytes free on the disk; accepts K, M or G [default: 64M]
     #[arg(long, alias = "min-free", value_name = "BYTES", value_parser = amount, global = true, help_heading = HEADING)]
     min_free_bytes: Option<u64>,
 }
@@ -23,7 +24,7 @@ pub(crate) struct Storage {
 enum Policy {
     /// Stop with an error that names the file and the offsets
     Refuse,
-    /// Go on with the next valid batch, and print the offsets that were skipped
+    /// Continue with the next valid batch, and print the offsets that were skipped
     Skip,
     /// Skip, after copying the file to quarantine/ in the data directory
     Quarantine,

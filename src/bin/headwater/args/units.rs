@@ -1,8 +1,8 @@
-//! Amounts as people say them: `10M` bytes, `15m`.
+//! Parsing of sizes (`10M`) and durations (`15m`).
 
 use std::time::Duration;
 
-/// Reads a number, also with K, M or G behind it, which are powers of 1024.
+/// Parses a whole number with an optional suffix K, M or G (powers of 1024, in either case).
 pub(crate) fn amount(text: &str) -> Result<u64, String> {
     let (number, unit) = match text.strip_suffix(|last: char| last.is_ascii_alphabetic()) {
         Some(number) => (number, text[number.len()..].to_ascii_uppercase()),
@@ -13,15 +13,15 @@ pub(crate) fn amount(text: &str) -> Result<u64, String> {
         "K" => 10,
         "M" => 20,
         "G" => 30,
-        _ => return Err(format!("{unit:?} is none of K, M and G")),
+        _ => return Err(format!("unknown size suffix {unit:?}; use K, M or G")),
     };
-    let number: u64 = number.parse().map_err(|_| format!("{text:?} is no number"))?;
-    number.checked_mul(1 << shift).ok_or_else(|| format!("{text} is too much"))
+    let number: u64 = number.parse().map_err(|_| format!("{text:?} is not a valid size; use a whole number such as 4096 or 64M"))?;
+    number.checked_mul(1 << shift).ok_or_else(|| format!("{text} is too large for a 64-bit number"))
 }
 
-/// Reads how long something lasts: `90s`, `15m`, `1h`, `7d`, `2w`.
+/// Parses a duration such as `90s`, `15m`, `1h`, `7d` or `2w`.
 pub(crate) fn span(text: &str) -> Result<Duration, String> {
-    let refuse = || format!("{text:?} is no span of time; such are 90s, 15m, 1h, 7d, 2w");
+    let refuse = || format!("{text:?} is not a valid duration; use a value such as 90s, 15m, 1h, 7d or 2w");
     let (number, unit) = text.len().checked_sub(1).and_then(|at| text.split_at_checked(at)).ok_or_else(refuse)?;
     let seconds = match unit {
         "s" => 1,

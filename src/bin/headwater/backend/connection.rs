@@ -1,4 +1,4 @@
-//! How the program reaches a broker that runs: in the clear or by TLS, as nobody in particular or as a user.
+//! Connects to a running broker, with optional TLS and SASL authentication.
 
 use std::env::var;
 use std::fs::read_to_string;
@@ -14,11 +14,11 @@ use headwater::client::{Client, Dial, Login, Stream};
 
 use crate::exit::Failure;
 
-/// How long connecting may take.
+/// The timeout for establishing a TCP connection.
 const CONNECT: Duration = Duration::from_secs(10);
-/// Where the password is looked for, if no file is named.
+/// The environment variable that holds the password when `--password-file` is not given.
 const PASSWORD: &str = "HEADWATER_PASSWORD";
-/// Where systems keep the authorities that they believe, unless `SSL_CERT_FILE` says otherwise.
+/// The usual paths of the system's CA bundle. `SSL_CERT_FILE` takes precedence.
 #[cfg(feature = "tls")]
 const SYSTEM_AUTHORITIES: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
@@ -27,29 +27,29 @@ const SYSTEM_AUTHORITIES: [&str; 4] = [
     "/etc/ssl/cert.pem",
 ];
 
-/// What a broker may want that is secured.
+/// The TLS and SASL options for connecting to a broker.
 #[derive(Args)]
-#[command(next_help_heading = "Options for a broker with TLS and logins")]
+#[command(next_help_heading = "TLS and authentication options")]
 pub(crate) struct Secured {
-    /// Speaks TLS with the broker
+    /// Connect with TLS. The other --tls-* options imply this
     #[arg(long, global = true)]
     tls: bool,
-    /// Who signs the broker's certificate: a file in PEM [default: whom this system believes]
+    /// CA certificates for verifying the broker (PEM) [default: the system's CA bundle]
     #[arg(long, value_name = "FILE", global = true)]
     tls_ca: Option<PathBuf>,
-    /// A certificate to show to the broker, in PEM
+    /// Client certificate for mutual TLS (PEM)
     #[arg(long, value_name = "FILE", requires = "tls_key", global = true)]
     tls_cert: Option<PathBuf>,
-    /// The certificate's private key
+    /// Private key for --tls-cert (PEM)
     #[arg(long, value_name = "FILE", requires = "tls_cert", global = true)]
     tls_key: Option<PathBuf>,
-    /// Logs in under this name
+    /// Authenticate with SASL as this user
     #[arg(long, value_name = "NAME", global = true)]
     user: Option<String>,
-    /// The password's file [default: the variable HEADWATER_PASSWORD, or else you are asked]
+    /// Read the password from the first line of this file [default: `$HEADWATER_PASSWORD`, or else prompt]
     #[arg(long, value_name = "FILE", requires = "user", global = true)]
     password_file: Option<PathBuf>,
-    /// How the password is proven
+    /// SASL mechanism
     #[arg(long, value_enum, default_value = "scram-sha-256", requires = "user", global = true)]
     mechanism: Mechanism,
 }
@@ -60,22 +60,22 @@ enum Mechanism {
     ScramSha256,
     #[value(name = "scram-sha-512")]
     ScramSha512,
-    /// It is sent as it is, and needs TLS
+    /// Sends the password itself, so it requires TLS
     Plain,
 }
 
-/// Puts TLS around a connection to a host, or nothing.
+/// A function that wraps a TCP connection to the named host in TLS, or returns it unchanged if TLS is off.
 type Wrap = Box<dyn Fn(&str, TcpStream) -> io::Result<Box<dyn Stream>> + Send>;
 
 impl Secured {
-    /// Connects to one of the nodes that are named, with commas between them.
+    /// Connects to the first reachable broker in the comma-separated list `addresses`.
     pub(crate) fn connect(&self, addresses: &str) -> Result<Client, Failure> {
         let addresses: Vec<String> = addresses.split(',').map(str::to_owned).collect();
         let has_port = |address: &String| {
             address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
         };
         if let Some(address) = addresses.iter().find(|address| !has_port(address)) {
-            return Err(Failure::usage(format!("{address:?} has no port; a broker is at one such as localhost:9092")));
+            return Err(Failure::usage(format!("invalid broker address {address:?}; use HOST:PORT, such as localhost:9092")));
         }
         let wrap = self.wrap()?;
         let dial: Dial = Box::new(move |address, patience| {
@@ -85,15 +85,15 @@ impl Secured {
         Ok(Client::connect(addresses, dial, self.login()?)?)
     }
 
-    /// Whether anything was said.
+    /// Returns whether `--user` or a TLS option was given.
     pub(crate) fn is_given(&self) -> bool {
         self.speaks_tls() || self.user.is_some()
     }
 
-    /// Whether somebody could listen in on the way to a broker.
+    /// Returns whether TLS is off and any of `addresses` resolves to a non-loopback address.
     pub(crate) fn is_overheard(&self, addresses: &str) -> bool {
         let is_far = |address: SocketAddr| !address.ip().to_canonical().is_loopback();
-        // An address that is none is told of by whoever connects.
+        // Addresses that do not resolve are ignored here; `connect` reports them.
         !self.speaks_tls() && addresses.split(',').flat_map(str::to_socket_addrs).flatten().any(is_far)
     }
 
@@ -114,7 +114,7 @@ impl Secured {
         let authorities = self.tls_ca.clone().or_else(system);
         let authorities = authorities.ok_or_else(|| {
             Failure::usage(
-                "whom this system believes is not known: --tls-ca FILE names who signs the broker's certificate",
+                "cannot find the system's CA bundle; pass the broker's CA certificate with --tls-ca FILE",
             )
         })?;
         let tls = match (&self.tls_cert, &self.tls_key) {
@@ -140,17 +140,17 @@ impl Secured {
             Mechanism::Plain if self.speaks_tls() => SaslMechanism::Plain,
             Mechanism::Plain => {
                 return Err(Failure::usage(
-                    "plain sends the password as it is, so that everybody on the way reads it: say --tls",
+                    "--mechanism plain would send the password unencrypted; pass --tls or use a SCRAM mechanism",
                 ));
             }
         };
         let password = match (&self.password_file, var(PASSWORD)) {
             (Some(file), _) => password_in(file)?,
             (None, Ok(password)) => password,
-            (None, Err(_)) if is_attended() => ask(&format!("password of {user}: "))?,
+            (None, Err(_)) if is_attended() => ask(&format!("password for {user}: "))?,
             (None, Err(_)) => {
                 return Err(Failure::usage(format!(
-                    "the password is missing: --password-file FILE or {PASSWORD} has it"
+                    "no password was given; pass --password-file FILE or set {PASSWORD}"
                 )));
             }
         };
@@ -159,7 +159,7 @@ impl Secured {
 }
 
 fn dial(address: &str, patience: Duration) -> io::Result<TcpStream> {
-    let mut failed = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut failed = io::Error::new(io::ErrorKind::NotFound, "the host name does not resolve to any address");
     for address in address.to_socket_addrs()? {
         match TcpStream::connect_timeout(&address, CONNECT.min(patience)) {
             Ok(stream) => {
@@ -174,18 +174,18 @@ fn dial(address: &str, patience: Duration) -> io::Result<TcpStream> {
     Err(failed)
 }
 
-/// The password in a file: its first line.
+/// Reads a password from the first line of `file`.
 pub(crate) fn password_in(file: &Path) -> Result<String, Failure> {
     let text = read_to_string(file).map_err(|error| Failure::file(file.display(), &error))?;
     Ok(text.lines().next().unwrap_or_default().to_owned())
 }
 
-/// Whether there is somebody to be asked.
+/// Returns whether stdin is a terminal, so that the user can be prompted.
 pub(crate) fn is_attended() -> bool {
     stdin().is_terminal()
 }
 
-/// Asks for what is not to be seen.
+/// Prompts for a password on the terminal without echoing it.
 pub(crate) fn ask(what: &str) -> Result<String, Failure> {
     let ask = |terminal: Term| {
         terminal.write_str(what)?;
@@ -194,7 +194,7 @@ pub(crate) fn ask(what: &str) -> Result<String, Failure> {
     terminal().and_then(ask).map_err(|error| Failure::file("the terminal", &error))
 }
 
-/// Where somebody sees what is asked, also if the standard error goes to a file.
+/// Returns a terminal on which the user sees a prompt, even if stderr is redirected.
 fn terminal() -> io::Result<Term> {
     if stderr().is_terminal() {
         return Ok(Term::stderr());

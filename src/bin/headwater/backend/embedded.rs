@@ -1,4 +1,4 @@
-//! The topics of a directory, with a broker that lives as long as the command does.
+//! The `--dir` backend: opens the data directory with an in-process broker for the duration of the command.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,20 +14,20 @@ use headwater::{
 use crate::backend::{Reader, See, Settings, Store};
 use crate::exit::{Failure, harmless, note};
 
-/// How long closing may take; what was acked is safe without it.
+/// The timeout for closing the broker. Acknowledged records are safe even if it expires.
 const CLOSE: Duration = Duration::from_secs(30);
 
-/// A broker in this process.
+/// The backend that runs a broker in this process.
 pub(crate) struct Embedded {
     broker: Broker,
     _warnings: Warnings,
-    /// What was used last, to be used again.
+    /// The most recently used producer, which is reused while the topic and acks stay the same.
     producer: Option<(TopicName, Acks, Producer)>,
     isolation_level: IsolationLevel,
 }
 
-/// Prints the broker's alerts on the standard error when it is dropped, so also when the command fails. They say what
-/// recovery has cut and what was skipped.
+/// A guard that prints the broker's alerts to stderr when dropped, even if the command failed. The alerts report data
+/// that recovery truncated and corrupt records that were skipped.
 struct Warnings(memory::Consumer<Alert>);
 
 impl Drop for Warnings {
@@ -43,7 +43,7 @@ impl Drop for Warnings {
 }
 
 impl Embedded {
-    /// Opens a directory, or makes it.
+    /// Opens the data directory, creating it if needed.
     pub(crate) fn open(builder: BrokerBuilder) -> Result<Self, Failure> {
         let broker = builder.open()?;
         let warnings = Warnings(broker.alerts()?);
@@ -83,7 +83,7 @@ impl Store for Embedded {
         settings: &Settings,
     ) -> Result<(), Failure> {
         let topic = self.open_topic(topic)?;
-        // Once before, since nobody may refuse in the middle of altering.
+        // Validate on a copy first, because the closure passed to `alter` cannot return an error.
         set(&mut TopicConfig::clone(&topic.config()), partitions, settings)?;
         Ok(topic.alter(|config| {
             let _ = set(config, partitions, settings);
@@ -211,7 +211,7 @@ fn set(config: &mut TopicConfig, partitions: Option<PartitionId>, settings: &Set
     settings.iter().try_for_each(|(name, value)| config.set(name, value))
 }
 
-/// A consumer of this process.
+/// A [`Reader`] backed by an in-process consumer.
 struct Reading(Consumer);
 
 impl Reader for Reading {

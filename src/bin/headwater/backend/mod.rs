@@ -1,4 +1,4 @@
-//! Topics and groups as the commands see them, wherever they are: in a directory, or with a broker that runs.
+//! The interface that lets a command work on either a data directory (`--dir`) or a running broker (`--broker`).
 
 pub(crate) mod connection;
 pub(crate) mod embedded;
@@ -17,15 +17,15 @@ use headwater::{
 
 use crate::exit::Failure;
 
-/// Settings by Kafka's names.
+/// Topic settings as pairs of Kafka's setting name and a value.
 pub(crate) type Settings = [(String, String)];
 
-/// What is done with a record that is read.
+/// The callback that receives each record from [`Reader::poll`].
 pub(crate) type See<'a> = dyn FnMut(&TopicName, PartitionId, RecordView<'_>) -> Result<(), Failure> + 'a;
 
-/// Where topics and groups are.
+/// The operations that commands need, implemented by an in-process broker and by a Kafka client.
 pub(crate) trait Store {
-    /// The topics that people have made.
+    /// Lists the topics, excluding internal ones.
     fn topics(&mut self) -> Result<Vec<TopicName>, Failure>;
     fn config(&mut self, topic: &TopicName) -> Result<TopicConfig, Failure>;
     fn create(
@@ -37,50 +37,54 @@ pub(crate) trait Store {
     fn alter(&mut self, topic: &TopicName, partitions: Option<PartitionId>, settings: &Settings)
     -> Result<(), Failure>;
     fn delete(&mut self, topic: &TopicName) -> Result<(), Failure>;
-    /// Where each partition is at `place`; an offset is taken as it is.
+    /// Resolves a position to one offset per partition. An explicit offset is returned unchanged, even if it is out of
+    /// range.
     fn offsets(&mut self, topic: &TopicName, place: Start) -> Result<Vec<Offset>, Failure>;
 
     fn send(&mut self, topic: &TopicName, acks: Acks, records: &[Record<'_>]) -> Result<Vec<RecordMetadata>, Failure>;
     /// Sets the isolation level of later readers, members and offset lookups.
     fn set_isolation_level(&mut self, level: IsolationLevel);
-    /// A reader of these partitions, from these offsets on.
+    /// Returns a reader of the partitions in `from`, starting at the given offsets. It joins no group.
     fn reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure>;
-    /// A member of a group, which goes on where that has committed, and else at `start`.
+    /// Joins `group` and returns a reader that starts at the group's committed offsets, or at `start` where there are
+    /// none.
     fn member(&mut self, group: &str, topic: &TopicName, start: Start) -> Result<Box<dyn Reader + '_>, Failure>;
 
     fn groups(&mut self) -> Result<Vec<GroupListing>, Failure>;
-    /// Who reads for a group; nobody for one that is not known.
+    /// Returns the members of `group`, or an empty list if the group does not exist.
     fn members(&mut self, group: &str) -> Result<Vec<GroupMember>, Failure>;
     fn committed(&mut self, group: &str) -> Result<Vec<(TopicPartition, Offset)>, Failure>;
-    /// Counts the transaction markers and aborted records behind each commit of a group, as far as that is cheap and allowed.
+    /// Counts the transaction markers and aborted records after each committed offset of `group`, so that the lag can
+    /// exclude them. Scans at most 16 MiB per partition, and omits partitions that the user may not read.
     fn count_unreadable(&mut self, group: &str) -> Result<BTreeMap<TopicPartition, u64>, Failure>;
     fn set_offsets(&mut self, group: &str, places: &[(TopicPartition, Offset)]) -> Result<(), Failure>;
     fn delete_group(&mut self, group: &str) -> Result<(), Failure>;
 
-    /// All ACLs, by resource.
+    /// Lists all ACLs, ordered by resource.
     fn acls(&mut self) -> Result<Vec<Acl>, Failure>;
     fn add_acls(&mut self, acls: &[Acl]) -> Result<(), Failure>;
     fn remove_acls(&mut self, acls: &[Acl]) -> Result<(), Failure>;
-    /// Who can log in, by name.
+    /// Lists the SASL users, ordered by name.
     fn users(&mut self) -> Result<Vec<User>, Failure>;
-    /// Adds a user, or gives one another password.
+    /// Adds a user, or changes the password of an existing user.
     fn set_password(&mut self, user: &str, password: &str) -> Result<(), Failure>;
-    /// False if there is none of that name.
+    /// Removes a user. Returns false if the user does not exist.
     fn remove_user(&mut self, user: &str) -> Result<bool, Failure>;
     fn quotas(&mut self) -> Result<Vec<(QuotaEntity, Quota)>, Failure>;
-    /// In place of the one that is there; one without any limit takes it away.
+    /// Replaces the quota of `entity`. A quota with no limits removes the entry.
     fn set_quota(&mut self, entity: &QuotaEntity, quota: Quota) -> Result<(), Failure>;
 
-    /// Ends it in good order. Dropping it loses nothing either.
+    /// Shuts down cleanly. Dropping the backend instead also loses no acknowledged data.
     fn close(self: Box<Self>) -> Result<(), Failure>;
 
-    /// From where to where each partition has records.
+    /// Returns the range from log start offset to log end offset for each partition.
     fn ranges(&mut self, topic: &TopicName) -> Result<Vec<Range<Offset>>, Failure> {
         let (starts, ends) = (self.offsets(topic, Start::Earliest)?, self.offsets(topic, Start::Latest)?);
         Ok(starts.into_iter().zip(ends).map(|(start, end)| start..end.max(start)).collect())
     }
 
-    /// As [`offsets`](Self::offsets), by partition, and within what each partition has.
+    /// Resolves a position as [`offsets`](Self::offsets) does, keyed by partition. An explicit offset is clamped to
+    /// each partition's range.
     fn positions(&mut self, topic: &TopicName, place: Start) -> Result<Positions, Failure> {
         let mut offsets = self.offsets(topic, place)?;
         if matches!(place, Start::Offset(_)) {
@@ -93,14 +97,14 @@ pub(crate) trait Store {
     }
 }
 
-/// Reads records, partition by partition in order.
+/// A source of records, which are in offset order within each partition.
 pub(crate) trait Reader {
-    /// Shows what comes next, and waits for at most so long where there is nothing.
+    /// Passes the next records to the callback. Blocks for up to `wait` if none are available.
     fn poll(&mut self, wait: Duration, see: &mut See<'_>) -> Result<(), Failure>;
-    /// The partitions that are read, each with the next offset.
+    /// Returns the next offset of each assigned partition.
     fn positions(&self) -> Positions;
-    /// Notes for the group that everything before these offsets is done with.
+    /// Commits the offsets in `done` for the group. Each is the offset of the next record to process.
     fn commit(&mut self, done: &Positions) -> Result<(), Failure>;
-    /// Leaves the group, if there is one.
+    /// Leaves the consumer group, if the reader is a member of one.
     fn leave(self: Box<Self>) -> Result<(), Failure>;
 }

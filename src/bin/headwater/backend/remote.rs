@@ -1,4 +1,4 @@
-//! The topics of a broker that runs, over Kafka's protocol.
+//! The `--broker` backend: talks to a running broker over the Kafka protocol.
 
 use std::collections::BTreeMap;
 use std::thread::sleep;
@@ -14,21 +14,23 @@ use crate::backend::{Reader, See, Settings, Store};
 use crate::exit::Failure;
 use crate::signal;
 
-/// How long a member without partitions waits before it asks again.
+/// The delay between retries, and between polls of a group member that has no partitions.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// How long nothing may succeed before that is told, where it did before; and how long one try is after the other.
+/// The time for which retriable errors are retried before the command fails.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// For how long something has failed that may succeed again: at another node, or when a new one leads.
+/// Retry state: the time of the first in a series of retriable errors, such as those during a node failure or leader
+/// election.
 #[derive(Default)]
 struct Patience(Option<Instant>);
 
 impl Patience {
-    /// After a failure: waits for a moment, and has the client find a node that answers.
+    /// Prepares a retry after `error`: sleeps briefly, then makes the client look for a reachable node.
     ///
     /// # Errors
-    /// The failure, where no waiting helps, or has helped for long; that somebody has said that it is enough.
+    /// Returns `error` if it is not retriable or the retry timeout has expired. Also fails if a termination signal has
+    /// arrived.
     fn bear(&mut self, client: &mut Client, error: ClientError) -> Result<(), Failure> {
         if !error.may_pass() || self.0.get_or_insert_with(Instant::now).elapsed() > PATIENCE {
             return Err(error.into());
@@ -42,7 +44,7 @@ impl Patience {
     }
 }
 
-/// A broker elsewhere.
+/// The backend that connects to a running broker.
 pub(crate) struct Remote(pub(crate) Client);
 
 impl Store for Remote {
@@ -54,7 +56,7 @@ impl Store for Remote {
         let mut config = TopicConfig::default();
         config.partitions = self.0.partitions(topic)?;
         for (name, value) in self.0.settings(topic.as_str())? {
-            // Kafka has more of them, which mean nothing here.
+            // Apache Kafka reports additional settings that Headwater does not have; ignore them.
             let _ = config.set(&name, &value);
         }
         Ok(config)
@@ -71,7 +73,7 @@ impl Store for Remote {
             match self.0.create_topic(topic.as_str(), partitions, settings) {
                 Err(error) if error.may_pass() => patience.bear(&mut self.0, error)?,
                 made => match made.map_err(Failure::from) {
-                    // The answer to an earlier try was lost.
+                    // Assume that an earlier attempt created the topic and its response was lost.
                     Err(Failure::Because { kind: "topic_exists", .. }) if patience.0.is_some() => return Ok(()),
                     made => return made,
                 },
@@ -140,7 +142,7 @@ impl Store for Remote {
 
     fn count_unreadable(&mut self, group: &str) -> Result<BTreeMap<TopicPartition, u64>, Failure> {
         let committed = self.0.committed(group)?.into_iter();
-        // It takes the permission to read, which describing a group does not.
+        // Counting needs the Read permission, which describing a group does not, so skip partitions that fail.
         let count = |(place, offset)| self.0.count_unreadable(&place, offset).ok().map(|count| (place, count));
         Ok(committed.filter_map(count).collect())
     }
@@ -190,7 +192,7 @@ impl Store for Remote {
     }
 }
 
-/// A reader, and its part in a group if it has one.
+/// A [`Reader`] that fetches from a running broker, optionally as a member of a consumer group.
 struct Reading<'a> {
     client: &'a mut Client,
     positions: Positions,
@@ -201,16 +203,16 @@ struct Reading<'a> {
 struct Membership {
     group: String,
     member: Member,
-    /// Where it begins in partitions for which nothing is committed.
+    /// The start position for partitions without a committed offset.
     start: Start,
-    /// When the group is to hear of it again.
+    /// The time at which the next heartbeat is due.
     due: Instant,
-    /// What it is to read, as long as it is not known from where on.
+    /// A new assignment whose start offsets have not been looked up yet.
     share: Option<Vec<TopicPartition>>,
 }
 
 impl Reading<'_> {
-    /// Says that the member lives, and takes up what it is to read.
+    /// Sends a heartbeat if one is due, and resolves the start offsets of a new assignment.
     fn beat(&mut self) -> Result<(), ClientError> {
         let Some(Membership { group, member, start, due, share }) = &mut self.membership else { return Ok(()) };
         if Instant::now() >= *due {
@@ -244,11 +246,11 @@ impl Reading<'_> {
     }
 }
 
-/// Why reading has ended.
+/// The error of one fetch, by origin. Only client errors are retried.
 enum Ended {
-    /// At the broker.
+    /// The request to the broker failed.
     Here(ClientError),
-    /// Where the records go.
+    /// The record callback failed, for example while writing the output.
     There(Failure),
 }
 
@@ -285,7 +287,7 @@ impl Reader for Reading<'_> {
                 patience.bear(self.client, error)?;
             }
             if self.positions.is_empty() {
-                break; // it is another member now, and what was not committed comes again
+                break; // The consumer rejoined as a new member, so the uncommitted records will be delivered again.
             }
         }
         Ok(())
@@ -293,7 +295,7 @@ impl Reader for Reading<'_> {
 
     fn leave(self: Box<Self>) -> Result<(), Failure> {
         match self.membership.map_or(Ok(()), |membership| self.client.leave(membership.member)) {
-            // Who cannot say so has left all the same, a little later.
+            // If the leave request cannot be delivered, the coordinator removes the member after the session timeout.
             Err(error) if error.may_pass() => Ok(()),
             left => Ok(left?),
         }

@@ -1,4 +1,4 @@
-//! Where a command finds its topics: `--dir` or `--broker`.
+//! The `--dir` and `--broker` options, which select a command's backend.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,18 +13,18 @@ use crate::backend::remote::Remote;
 use crate::exit::{Exit, Failure};
 use crate::output::EVERYWHERE;
 
-/// What is taken where neither is given.
+/// The data directory used when neither `--dir` nor `--broker` is given.
 pub(crate) const DIR: &str = "data";
 /// A housekeeping interval that no command outlasts.
 const NEVER: Duration = Duration::from_secs(365 * 86_400);
 
 #[derive(Args)]
 pub(crate) struct Target {
-    /// The data directory, which no broker may have meanwhile [default: data]
+    /// Data directory to open. It must not be in use by a broker [default: data]
     #[arg(long, value_name = "DIR", global = true, conflicts_with = "broker", help_heading = EVERYWHERE)]
     dir: Option<PathBuf>,
-    /// A broker that runs: `headwater serve`, or any that speaks Kafka's protocol. Of a cluster some nodes, with commas
-    /// between them: the first is asked that answers
+    /// Connect to a running broker: `headwater serve` or another Kafka-compatible broker. For a cluster, list several
+    /// nodes separated by commas; the first that responds is used
     #[arg(long, value_name = "HOST:PORT,…", global = true, help_heading = EVERYWHERE)]
     broker: Option<String>,
     #[command(flatten)]
@@ -33,7 +33,7 @@ pub(crate) struct Target {
     pub(crate) storage: Storage,
 }
 
-/// What is to be done, and where.
+/// A subcommand together with the directory or broker that it operates on.
 #[derive(Args)]
 pub(crate) struct At<C: Subcommand> {
     #[command(subcommand)]
@@ -42,7 +42,7 @@ pub(crate) struct At<C: Subcommand> {
     pub(crate) target: Target,
 }
 
-/// What becomes of a directory that is not there.
+/// The policy for a data directory that does not exist.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Missing {
     Made,
@@ -59,30 +59,30 @@ impl Target {
             return Ok(Box::new(Remote(self.secured.connect(address)?)));
         }
         if self.secured.is_given() {
-            return Err(Failure::usage("TLS and logins are for a broker that runs: --broker HOST:PORT is missing"));
+            return Err(Failure::usage("the TLS and --user options need a broker; pass --broker HOST:PORT"));
         }
         let dir = self.dir.clone().unwrap_or_else(|| DIR.into());
         if missing == Missing::Refused && !dir.is_dir() {
             let words = format!(
-                "there is no directory {}: `--dir DIR` names another one, `--broker HOST:PORT` a broker that runs",
+                "data directory {} does not exist; pass `--dir DIR`, or `--broker HOST:PORT` for a running broker",
                 dir.display()
             );
             return Err(Failure::new(Exit::NotFound, "not_a_data_directory", words));
         }
         let mut builder = self.storage.builder(&dir);
         if missing == Missing::Refused {
-            // A command that reads must not apply retention or expire offsets on the side.
+            // A command that does not create the directory must not apply retention or expire offsets as a side effect.
             builder = builder.housekeeping_interval(NEVER).offsets_retention(16 * NEVER);
         }
         Ok(Box::new(Embedded::open(builder)?))
     }
 
-    /// The broker, if somebody could listen in on the way there.
+    /// Returns the `--broker` value if the connection could leave this machine without TLS.
     pub(crate) fn overheard(&self) -> Option<&str> {
         self.broker.as_deref().filter(|address| self.secured.is_overheard(address))
     }
 
-    /// Whether anything was said.
+    /// Returns whether `--dir`, `--broker`, `--user` or a TLS option was given.
     pub(crate) fn is_given(&self) -> bool {
         self.dir.is_some() || self.broker.is_some() || self.secured.is_given()
     }

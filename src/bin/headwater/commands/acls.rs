@@ -1,4 +1,4 @@
-//! `headwater acls`: who may do what.
+//! `headwater acls`: lists, adds and removes access control lists.
 
 use std::net::IpAddr;
 
@@ -20,9 +20,10 @@ Examples:
   headwater acls list --principal billing
   headwater acls remove --allow billing --topic orders
 
-From the first ACL on, what none allows is denied. The super users of `headwater serve` may do everything all the same.";
+Once an ACL has been added, every operation that no ACL allows is denied. Super users (`headwater serve --super-user`)
+bypass ACLs.";
 
-/// What Kafka calls the things that are done.
+/// Kafka's names for the ACL operations, as `--operation` accepts them.
 const OPERATIONS: [&str; 12] = [
     "all",
     "read",
@@ -41,18 +42,18 @@ const OPERATIONS: [&str; 12] = [
 #[derive(Subcommand)]
 #[command(after_help = EXAMPLES)]
 pub(crate) enum Command {
-    /// Lists ACLs: all of them, or those that count for somebody or for something
+    /// List all ACLs, or those that apply to a principal or resource
     List {
-        /// For this principal, also as one of everybody
+        /// Show only ACLs that apply to this principal, including wildcard ACLs
         #[arg(long, value_name = "NAME", value_parser = principal)]
         principal: Option<Principal>,
         #[command(flatten)]
         resources: Resources,
     },
-    /// Adds ACLs: one for each principal, operation and resource that is named
+    /// Add one ACL for each combination of the given principals, operations and resources
     #[command(after_help = EXAMPLES)]
     Add(Rule),
-    /// Removes ACLs: those that `add` would add with these words, where what is left out is any
+    /// Remove the ACLs that match the given options. An omitted option matches any value
     #[command(after_help = EXAMPLES)]
     Remove {
         #[command(flatten)]
@@ -62,51 +63,51 @@ pub(crate) enum Command {
     },
 }
 
-/// What is done something with.
+/// The resources that an ACL command refers to.
 #[derive(Args)]
 pub(crate) struct Resources {
-    /// A topic; * is all of them
+    /// Topic name, or * for all topics; can be repeated
     #[arg(long = "topic", value_name = "NAME")]
     topics: Vec<String>,
-    /// A consumer group or queue; * is all of them
+    /// Consumer group or queue name, or * for all; can be repeated
     #[arg(long = "group", value_name = "NAME")]
     groups: Vec<String>,
-    /// The name of a transactional producer; * is all of them
+    /// Transactional ID, or * for all; can be repeated
     #[arg(long = "transactional-id", value_name = "NAME")]
     transactional_ids: Vec<String>,
-    /// The cluster: topics in general, ACLs, users, quotas
+    /// The cluster resource, which covers creating any topic and managing ACLs, users and quotas
     #[arg(long)]
     cluster: bool,
 }
 
 #[derive(Args)]
 pub(crate) struct Rule {
-    /// Whom to allow it: a name, or KIND:NAME; * is everybody
+    /// Principal to allow: a user name, TYPE:NAME, or * for all users; can be repeated
     #[arg(long, value_name = "NAME", value_parser = principal)]
     allow: Vec<Principal>,
-    /// Whom to deny it, whatever other ACLs allow
+    /// Principal to deny, which overrides any ACL that allows it; can be repeated
     #[arg(long, value_name = "NAME", value_parser = principal)]
     deny: Vec<Principal>,
-    /// What, by Kafka's names; several with commas
+    /// Operations, separated by commas
     #[arg(long = "operation", value_name = "OPERATION", value_delimiter = ',', ignore_case = true,
         value_parser = PossibleValuesParser::new(OPERATIONS).try_map(|name| name.parse::<Operation>()))]
     operations: Vec<Operation>,
     #[command(flatten)]
     resources: Resources,
-    /// Takes the resources' names for beginnings of names
+    /// Treat the resource names as prefixes
     #[arg(long)]
     prefixed: bool,
-    /// Only from this address [default: from everywhere]
+    /// Apply only to clients at this IP address [default: any address]
     #[arg(long, value_name = "ADDRESS")]
     host: Option<IpAddr>,
 }
 
-/// Reads `alice`, which is `User:alice`, or a principal in full.
+/// Parses a principal such as `User:alice`. A bare name such as `alice` gets the type `User`.
 pub(crate) fn principal(text: &str) -> Result<Principal, String> {
     if text.contains(':') {
         return text.parse().map_err(|error: headwater::Error| error.to_string());
     }
-    if text.is_empty() { Err("a name is missing".into()) } else { Ok(Principal::user(text)) }
+    if text.is_empty() { Err("the principal name must not be empty".into()) } else { Ok(Principal::user(text)) }
 }
 
 impl Resources {
@@ -127,16 +128,16 @@ impl Rule {
         self.resources.named().into_iter().map(pattern).collect()
     }
 
-    /// All that it comes to.
+    /// Expands the rule into one ACL per principal, operation and resource. Fails if any of the three is missing.
     fn acls(&self) -> Result<Vec<Acl>, Failure> {
         let patterns = self.patterns();
         for (is_missing, what) in [
-            (self.allow.is_empty() && self.deny.is_empty(), "who is meant: --allow NAME or --deny NAME"),
-            (self.operations.is_empty(), "what they may do: --operation read, write, …, or all"),
-            (patterns.is_empty(), "with what: --topic, --group, --transactional-id or --cluster"),
+            (self.allow.is_empty() && self.deny.is_empty(), "principal; pass --allow NAME or --deny NAME"),
+            (self.operations.is_empty(), "operation; pass --operation with a value such as read, write or all"),
+            (patterns.is_empty(), "resource; pass --topic, --group, --transactional-id or --cluster"),
         ] {
             if is_missing {
-                return Err(Failure::usage(format!("it is not said {what}")));
+                return Err(Failure::usage(format!("the ACL has no {what}")));
             }
         }
         let mut acls = Vec::new();
@@ -153,7 +154,7 @@ impl Rule {
         Ok(acls)
     }
 
-    /// Whether it may have brought an ACL about.
+    /// Returns whether `acl` matches this rule used as a filter, in which an omitted option matches any value.
     fn fits(&self, acl: &Acl) -> bool {
         let is_named = |named: &[Principal], permission| acl.permission == permission && named.contains(&acl.principal);
         let patterns = self.patterns();
@@ -175,7 +176,7 @@ impl Rule {
     }
 }
 
-/// An ACL in Kafka's words.
+/// An ACL as an output row, with Kafka's names for its values.
 #[derive(Serialize)]
 struct Listed {
     permission: &'static str,
@@ -213,7 +214,7 @@ impl Row for Listed {
 }
 
 pub(crate) fn acls(options: &At<Command>, output: &mut Output) -> Result<(), Failure> {
-    // The first one is added before anybody serves the directory.
+    // `add` creates the directory, so that ACLs can be set up before the broker first starts.
     let missing = if matches!(options.command, Command::Add(_)) { Missing::Made } else { Missing::Refused };
     let tell = |acls: &[Acl], output: &mut Output| output.table(&acls.iter().map(Listed::from).collect::<Vec<_>>());
     match &options.command {
@@ -236,21 +237,21 @@ pub(crate) fn acls(options: &At<Command>, output: &mut Output) -> Result<(), Fai
             store.add_acls(&acls)?;
             tell(&acls, output)?;
             if is_first && !output.is_json() {
-                note("from now on, what no ACL allows is denied to all but super users");
+                note("authorization is now enforced: operations that no ACL allows are denied, except for super users");
             }
             store.close()
         }
         Command::Remove { rule, consent } => {
             if rule.is_empty() {
                 return Err(Failure::usage(
-                    "it is not said which; `--allow NAME` removes all that allow somebody something",
+                    "no ACLs were selected for removal; pass a filter such as --allow NAME or --topic NAME",
                 ));
             }
             let mut store = options.target.open(missing)?;
             let known = store.acls()?;
             let gone: Vec<Acl> = known.iter().filter(|acl| rule.fits(acl)).cloned().collect();
             if gone.is_empty() {
-                let words = "there is no such ACL; `headwater acls list` shows them";
+                let words = "no ACL matches these options; run `headwater acls list` to see the ACLs";
                 return Err(Failure::new(Exit::NotFound, "unknown_acl", words));
             }
             consent.ask(&format!("remove {} ACL(s)", gone.len()))?;
@@ -258,8 +259,8 @@ pub(crate) fn acls(options: &At<Command>, output: &mut Output) -> Result<(), Fai
             output.removed(&gone.iter().map(Listed::from).collect::<Vec<_>>())?;
             if gone.len() == known.len() {
                 note(
-                    "no ACL is left, and what nobody allows stays denied: `headwater acls add --allow '*' --operation all \
-                     --topic '*' --group '*' --cluster` allows everybody everything",
+                    "the last ACL was removed, but access is still denied by default; to allow all users access, run \
+                     `headwater acls add --allow '*' --operation all --topic '*' --group '*' --cluster`",
                 );
             }
             store.close()
@@ -272,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_operation_that_is_offered_is_one() {
+    fn every_listed_operation_name_parses() {
         for name in OPERATIONS {
             assert!(name.parse::<Operation>().is_ok(), "{name}");
         }

@@ -1,6 +1,7 @@
 //! `headwater backup`: a consistent copy of a data directory.
 //!
-//! The command reads the files itself, also while `headwater serve` has them. No request makes a broker write a backup.
+//! The command reads the files directly, even while `headwater serve` is using them. No network request makes a broker
+//! write a backup.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -17,7 +18,7 @@ use crate::output::Output;
 
 const EXAMPLES: &str = "\
 Examples:
-  headwater backup --dir data /backups/monday     # also while `headwater serve --dir data` runs
+  headwater backup --dir data /backups/monday     # even while `headwater serve --dir data` runs
   headwater verify /backups/monday
   cp -a /backups/monday restored && headwater serve --dir restored";
 
@@ -26,7 +27,7 @@ Examples:
 pub(crate) struct Backup {
     /// Where to write the copy: a new or empty directory outside the data directory
     target: PathBuf,
-    /// The data directory; a broker may have it meanwhile, and nothing is written to it
+    /// Data directory to copy. It is only read, and may be in use by a broker
     #[arg(long, default_value = DIR)]
     dir: PathBuf,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! `headwater cluster`: how a cluster is, as one of its nodes tells, and nodes that leave it.
+//! `headwater cluster`: shows a cluster's status as one node reports it, and removes nodes.
 
 use std::io::Write;
 use std::thread::sleep;
@@ -13,7 +13,7 @@ use crate::confirm::Consent;
 use crate::exit::{Exit, Failure};
 use crate::output::{EVERYWHERE, Output, Row};
 
-/// How long a node may take to leave before that is told as a failure, and how often somebody looks.
+/// The time to wait for a node's removal before reporting a timeout.
 const LEAVING: Duration = Duration::from_secs(120);
 const PAUSE: Duration = Duration::from_millis(250);
 
@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_millis(250);
 pub(crate) struct Cluster {
     #[command(subcommand)]
     command: Command,
-    /// Any node of the cluster, or some with commas between them: the first is asked that answers
+    /// Client addresses of one or more nodes, separated by commas; the first that responds is used
     #[arg(long, value_name = "HOST:PORT,…", default_value = "127.0.0.1:9092", global = true, help_heading = EVERYWHERE)]
     broker: String,
     #[command(flatten)]
@@ -30,21 +30,21 @@ pub(crate) struct Cluster {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Lists the nodes that clients are told of, whether they answer, how many partitions each leads, and in how many it is in sync
+    /// List the nodes, whether each is up, how many partitions it leads, and how many of its replicas are in sync
     Status,
-    /// Has a node that runs leave for good, and waits until the others have what it had.
+    /// Permanently remove a running node, and wait until the other nodes have taken over its replicas
     ///
-    /// End it then. Its directory is of no more use: it can join again with an empty one.
+    /// Stop the node afterwards. Its data directory cannot be reused; it can rejoin with an empty one.
     Leave {
-        /// What the node is called, as `status` shows it
+        /// Node name, as shown by `headwater cluster status`
         #[arg(long, value_name = "NAME")]
         node: String,
         #[command(flatten)]
         consent: Consent,
     },
-    /// Takes out a node that is lost for good: it counts no more when most are to agree
+    /// Permanently remove a lost node, so that it no longer counts towards the quorum
     Remove {
-        /// What the node is called, as `status` shows it
+        /// Node name, as shown by `headwater cluster status`
         #[arg(value_name = "NAME")]
         node: String,
         #[command(flatten)]
@@ -54,19 +54,19 @@ enum Command {
 
 #[derive(Serialize)]
 struct Node {
-    /// The cluster's id.
+    /// The cluster ID.
     cluster: String,
     node: i32,
     name: Option<String>,
     address: String,
     state: &'static str,
-    /// Partitions of which it is the leader.
+    /// The number of partitions that the node leads.
     leads: usize,
-    /// Partitions that it has.
+    /// The number of partitions of which the node has a replica.
     replicas: usize,
-    /// Those of them in which it has caught up.
+    /// The number of the node's replicas that are in sync.
     in_sync: usize,
-    /// Whether it looks after groups and transactions.
+    /// Whether the node is the group and transaction coordinator.
     coordinator: bool,
 }
 
@@ -120,39 +120,39 @@ pub(crate) fn cluster(options: &Cluster, output: &mut Output) -> Result<(), Fail
             let node = find(nodes, name)?;
             if !node.is_up {
                 let words =
-                    format!("{name} does not answer; `headwater cluster remove {name}` takes it out if it is lost");
+                    format!("node {name} is down; if it is permanently lost, run `headwater cluster remove {name}`");
                 return Err(Failure::new(Exit::Unreachable, "unreachable", words));
             }
-            consent.ask(&format!("have {name} at {} leave the cluster for good", node.address))?;
+            consent.ask(&format!("make node {name} at {} leave the cluster permanently", node.address))?;
             dismiss(&mut client, node.id)?;
-            let words = format_args!("{name} has left; end it, its directory is of no more use");
+            let words = format_args!("{name} has left the cluster; stop its process; its data directory cannot be reused");
             output.say(&Changed { node: node.id, name, done: "left" }, words)
         }
         Command::Remove { node: name, consent } => {
             let node = find(nodes, name)?;
-            consent.ask(&format!("take {name} at {} out of the cluster for good", node.address))?;
+            consent.ask(&format!("permanently remove node {name} at {} from the cluster", node.address))?;
             dismiss(&mut client, node.id)?;
-            output.say(&Changed { node: node.id, name, done: "removed" }, format_args!("{name} is no member any more"))
+            output.say(&Changed { node: node.id, name, done: "removed" }, format_args!("{name} was removed from the cluster"))
         }
     }
 }
 
-/// The last node of that name: one that was replaced may still be leaving.
+/// Returns the last node called `name`. A replaced node with the same name may still be listed while it leaves.
 fn find(nodes: Vec<ClusterNode>, name: &str) -> Result<ClusterNode, Failure> {
     let found = nodes.into_iter().rfind(|node| node.name.as_deref() == Some(name));
     found.ok_or_else(|| {
-        let words = format!("no node is called {name:?}; `headwater cluster status` shows them");
+        let words = format!("the cluster has no node {name:?}; run `headwater cluster status` to list the nodes");
         Failure::new(Exit::NotFound, "unknown_node", words)
     })
 }
 
-/// Has a node leave, and waits until it has.
+/// Requests the removal of `node` and blocks until it is no longer a member, or until the removal timeout expires.
 fn dismiss(client: &mut Client, node: i32) -> Result<(), Failure> {
     client.dismiss(node)?;
     let since = Instant::now();
     while client.has_node(node)? {
         if since.elapsed() > LEAVING {
-            let words = "it is still leaving, and goes on; `headwater cluster status` shows when it is gone";
+            let words = "timed out waiting for the node to leave; the removal continues, see `headwater cluster status`";
             return Err(Failure::new(Exit::Failed, "timeout", words));
         }
         sleep(PAUSE);

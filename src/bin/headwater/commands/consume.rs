@@ -1,4 +1,4 @@
-//! `headwater consume`: records from a topic to the standard output, once or for as long as they come.
+//! `headwater consume`: prints a topic's records to stdout, up to an end position or continuously.
 
 use std::io::{IsTerminal, Write, stdout};
 use std::time::{Duration, Instant};
@@ -15,47 +15,47 @@ use crate::format::{Format, Printer};
 use crate::output::Output;
 use crate::signal::Stop;
 
-/// How long one poll waits: as late may a Ctrl-C be noticed.
+/// The poll timeout, which is also the longest delay before Ctrl-C is noticed.
 const WAIT: Duration = Duration::from_millis(250);
-/// How long a member waits for a share before it says that there is none.
+/// The time that a group member without `--follow` waits for a partition assignment before the command fails.
 const SHARE: Duration = Duration::from_secs(30);
 
 #[derive(Args)]
 pub(crate) struct Consume {
-    /// The topic
+    /// Topic to read
     topic: String,
     #[command(flatten)]
     range: Range,
-    /// Goes on when the end is reached, until Ctrl-C
+    /// Keep waiting for new records until Ctrl-C
     #[arg(long, short, conflicts_with = "until")]
     follow: bool,
-    /// Reads for a group: goes on where that has committed, and commits what was written
+    /// Consume in this consumer group: start at its committed offsets, and commit the records that were printed
     #[arg(long, conflicts_with = "partition")]
     group: Option<String>,
-    /// How records are written [default: value, or json with --json]
+    /// Output format [default: value, or json with --json]
     #[arg(long, value_enum)]
     format: Option<Format>,
     #[command(flatten)]
     target: Target,
 }
 
-/// A part of a topic.
+/// The options that select which records of a topic to read.
 #[derive(Args)]
 pub(crate) struct Range {
-    /// Where to begin: an offset, a time such as 2013-06-01 or -1h, earliest, latest. Where a group has committed it goes on
-    /// from there instead, unless the log no longer has that offset [default: earliest]
-    #[arg(long, value_name = "PLACE", value_parser = place, allow_hyphen_values = true)]
+    /// Start position: an offset, a time such as 2013-06-01 (UTC) or -1h, earliest or latest. A consumer group's
+    /// committed offset takes precedence, unless it has been deleted from the log [default: earliest]
+    #[arg(long, value_name = "POSITION", value_parser = place, allow_hyphen_values = true)]
     from: Option<Start>,
-    /// Where to end, as --from; what lies there is left out [default: the end as it is now]
-    #[arg(long, value_name = "PLACE", value_parser = place, allow_hyphen_values = true)]
+    /// End position (exclusive), in the same forms as --from [default: the log end offset when the command starts]
+    #[arg(long, value_name = "POSITION", value_parser = place, allow_hyphen_values = true)]
     until: Option<Start>,
-    /// Only this partition
+    /// Read only this partition [default: all]
     #[arg(long, value_name = "NUMBER")]
     partition: Option<PartitionId>,
-    /// At most so many records
+    /// Stop after this many records [default: no limit]
     #[arg(long, short = 'n', value_name = "RECORDS")]
     pub(crate) limit: Option<u64>,
-    /// Which records of transactions are read
+    /// Whether to read the records of open and aborted transactions
     #[arg(long, value_enum, value_name = "LEVEL", default_value = "read_uncommitted")]
     isolation_level: Isolation,
 }
@@ -63,10 +63,10 @@ pub(crate) struct Range {
 /// Kafka's `isolation.level`.
 #[derive(Clone, Copy, ValueEnum)]
 enum Isolation {
-    /// All, also those of open and aborted transactions
+    /// Read all records, including those of open and aborted transactions
     #[value(name = "read_uncommitted", alias = "read-uncommitted")]
     ReadUncommitted,
-    /// Only committed ones; the end is the first record of an open transaction
+    /// Skip aborted records, and stop at the first record of an open transaction
     #[value(name = "read_committed", alias = "read-committed")]
     ReadCommitted,
 }
@@ -83,12 +83,12 @@ impl Range {
         self.from.unwrap_or(Start::Earliest)
     }
 
-    /// Where it begins, by partition.
+    /// Returns the start offset of each selected partition.
     pub(crate) fn starts(&self, store: &mut dyn Store, topic: &TopicName) -> Result<Positions, Failure> {
         self.places(store, topic, self.start())
     }
 
-    /// Where it ends.
+    /// Returns the exclusive end offset of each selected partition.
     pub(crate) fn ends(&self, store: &mut dyn Store, topic: &TopicName) -> Result<Positions, Failure> {
         self.places(store, topic, self.until.unwrap_or(Start::Latest))
     }
@@ -99,7 +99,7 @@ impl Range {
             let count = places.len();
             places.retain(|place, _| place.partition == partition);
             if places.is_empty() {
-                let words = format!("topic {topic} has partitions 0 to {}, not {partition}", count.saturating_sub(1));
+                let words = format!("partition {partition} does not exist; topic {topic} has partitions 0 to {}", count.saturating_sub(1));
                 return Err(Failure::new(Exit::NotFound, "unknown_partition", words));
             }
         }
@@ -126,7 +126,8 @@ pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Fail
     };
     let mut printer = Printer::new(format);
     let mut reading = Reading::new(reader, ends, options.range.limit);
-    // A person, or who follows, wants to see a record when it comes.
+    // Flush after each poll for a terminal or `--follow`. With a group, records must be flushed before they are
+    // committed.
     let is_watched = options.follow || options.group.is_some() || stdout().is_terminal();
     while !stop.is_told()
         && reading.poll(&mut |topic, partition, record| printer.print(output, topic, partition, record))?
@@ -139,15 +140,15 @@ pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Fail
         }
     }
     output.flush()?;
-    // Who follows ends so; anybody else has not seen all that was asked for.
+    // Ctrl-C is the normal way to end `--follow`. Otherwise it means that the output is incomplete.
     let is_cut = stop.is_told() && !options.follow && !reading.is_done()?;
     reading.end()?;
     store.close()?;
     if is_cut { Err(Failure::stopped()) } else { Ok(()) }
 }
 
-/// Handles committed offsets whose records were deleted. The group moves to `from` with a warning if that was given;
-/// otherwise the command fails, so that nobody skips records without having asked for it.
+/// Handles committed offsets whose records were deleted. If `from` was given, moves the group there and prints a
+/// warning. Otherwise fails, so that records are never skipped silently.
 fn reset_if_deleted(store: &mut dyn Store, group: &str, topic: &TopicName, from: Option<Start>) -> Result<(), Failure> {
     let starts = store.positions(topic, Start::Earliest)?;
     let mut deleted = store.committed(group)?;
@@ -174,15 +175,15 @@ fn reset_if_deleted(store: &mut dyn Store, group: &str, topic: &TopicName, from:
     Ok(())
 }
 
-/// A reader that knows where to end.
+/// A [`Reader`] that stops at given end offsets or after a number of records.
 pub(crate) struct Reading<'a> {
     reader: Box<dyn Reader + 'a>,
-    /// `None` where there is no end.
+    /// The exclusive end offset of each partition, or `None` with `--follow`.
     ends: Option<Positions>,
     left: u64,
-    /// Up to where everything was shown.
+    /// The offsets to commit: every earlier record has been passed to the callback.
     done: Positions,
-    /// Since when it has had nothing to read.
+    /// The last time at which the reader had an assigned partition, or else its creation time.
     since: Instant,
 }
 
@@ -191,7 +192,8 @@ impl<'a> Reading<'a> {
         Self { reader, ends, left: limit.unwrap_or(u64::MAX), done: Positions::new(), since: Instant::now() }
     }
 
-    /// Shows what comes next; false if that was all.
+    /// Polls once and passes the records within the bounds to the callback. Returns false if reading was already
+    /// complete.
     pub(crate) fn poll(&mut self, see: &mut See<'_>) -> Result<bool, Failure> {
         if self.is_done()? {
             return Ok(false);
@@ -220,7 +222,7 @@ impl<'a> Reading<'a> {
         Ok(true)
     }
 
-    /// Whether everything was shown that was wanted.
+    /// Returns whether the record limit or all end offsets have been reached.
     pub(crate) fn is_done(&self) -> Result<bool, Failure> {
         Ok(self.left == 0 || self.is_at_end()?)
     }
@@ -229,19 +231,19 @@ impl<'a> Reading<'a> {
         let Some(ends) = &self.ends else { return Ok(false) };
         let positions = self.reader.positions();
         if positions.is_empty() && self.since.elapsed() > SHARE {
-            let words = "the group's other members read all partitions; `headwater groups describe` shows them";
+            let words = "no partition was assigned because other members of the group own them all; see `headwater groups describe`";
             return Err(Failure::new(Exit::InTheWay, "group_in_use", words));
         }
         let is_read = |(place, at): (&TopicPartition, &u64)| ends.get(place).is_none_or(|end| at >= end);
         Ok(!positions.is_empty() && positions.iter().all(is_read))
     }
 
-    /// Tells the group what was shown.
+    /// Commits the offsets of the records that have been passed to the callback.
     pub(crate) fn commit(&mut self) -> Result<(), Failure> {
         self.reader.commit(&self.done)
     }
 
-    /// Leaves the group, if there is one.
+    /// Leaves the consumer group, if the reader is a member of one.
     pub(crate) fn end(self) -> Result<(), Failure> {
         self.reader.leave()
     }

@@ -1,4 +1,4 @@
-//! `headwater dump` and `headwater verify`: a directory's files read without a broker, whole or not.
+//! `headwater dump` and `headwater verify`: read a data directory without a broker, even if it is corrupt.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -15,16 +15,16 @@ use crate::exit::{Exit, Failure, note};
 use crate::format::{Format, Printer};
 use crate::output::{Output, Row};
 
-/// Files that nobody has to have.
+/// The options that select the directory and partitions to inspect.
 #[derive(Args)]
 pub(crate) struct Files {
-    /// The data directory; a broker may have it meanwhile, and nothing is written to it
+    /// Data directory. It is only read, and may be in use by a broker
     #[arg(default_value = "data")]
     dir: PathBuf,
-    /// Only this topic; otherwise the broker's own are not dumped, and `verify` lists them only if they are damaged
+    /// Read only this topic. By default `dump` skips internal topics, and `verify` lists them only if they are corrupt
     #[arg(long)]
     topic: Option<String>,
-    /// Only this partition
+    /// Read only this partition [default: all]
     #[arg(long, value_name = "NUMBER")]
     partition: Option<PartitionId>,
 }
@@ -33,7 +33,7 @@ pub(crate) struct Files {
 pub(crate) struct Dump {
     #[command(flatten)]
     files: Files,
-    /// How records are written; damage is among them in json, and always told on the standard error
+    /// Output format. Corrupt ranges are always reported on standard error, and with json also among the records
     #[arg(long, value_enum, default_value = "json")]
     format: Format,
 }
@@ -48,21 +48,21 @@ impl Files {
         let mut partitions = directory.partitions();
         partitions.retain(is_wanted);
         if let (true, Some(topic)) = (partitions.is_empty(), &self.topic) {
-            let words = format!("{} has no such topic or partition as {topic}", self.dir.display());
+            let words = format!("{} has no topic {topic}, or the topic lacks the requested partition", self.dir.display());
             return Err(Failure::new(Exit::NotFound, "unknown_topic", words));
         }
         Ok(partitions)
     }
 }
 
-/// Whether a line of JSON is a damage report of `dump`, and not a record.
+/// Returns whether a JSON line is a corruption report written by `dump`.
 pub(crate) fn is_damage_report(line: &str) -> bool {
     const FIELDS: [&str; 6] = ["damage", "file", "partition", "position", "reason", "topic"];
     line.contains(r#""damage":{"from":"#)
         && serde_json::from_str::<BTreeMap<String, IgnoredAny>>(line).is_ok_and(|fields| fields.keys().eq(FIELDS))
 }
 
-/// Bytes that are not what was written.
+/// A corrupt range of a segment file, as printed with `--json`.
 #[derive(Serialize)]
 pub(crate) struct Damaged {
     topic: String,
@@ -73,7 +73,7 @@ pub(crate) struct Damaged {
     reason: &'static str,
 }
 
-/// Offsets that are lost; `to` is the first behind them.
+/// The range of unreadable offsets; `to` is exclusive.
 #[derive(Serialize)]
 struct Range {
     from: Offset,
@@ -123,7 +123,7 @@ pub(crate) fn dump(options: &Dump, output: &mut Output) -> Result<(), Failure> {
     conclude(damaged)
 }
 
-/// Leaves out a topic that a running broker has deleted while it was read.
+/// Returns `None` instead of an error if a running broker deleted the topic during the scan.
 fn unless_deleted(report: Result<PartitionReport, Error>) -> Result<Option<PartitionReport>, Error> {
     if matches!(report, Err(Error::TopicDeleted { .. })) { Ok(None) } else { report.map(Some) }
 }
@@ -137,7 +137,7 @@ fn tell(damaged: &Damaged, format: Format, output: &mut Output) -> Result<(), Fa
     Ok(())
 }
 
-/// A partition that was read to its end.
+/// The result of verifying one partition.
 #[derive(Serialize)]
 struct Verified {
     topic: String,
@@ -146,7 +146,8 @@ struct Verified {
     end: Offset,
     records: u64,
     segments: usize,
-    /// `whole`, `torn` where the next broker will cut an unfinished end, or `damaged`.
+    /// `whole` if the log is intact, `torn` if recovery will truncate an incomplete write at its end, or `damaged` if
+    /// it is corrupt.
     state: &'static str,
     damage: Vec<Damaged>,
 }
@@ -227,7 +228,8 @@ fn conclude(damaged: u64) -> Result<(), Failure> {
             Exit::Damaged,
             "damaged",
             format!(
-                "damage in {places} place(s); restore the files from a backup, or give `--on-damage skip` to `serve`, `consume` or `backup`"
+                "found {places} corrupt range(s); restore the files from a backup, or pass `--on-damage skip` to \
+                 `serve`, `consume` or `backup`"
             ),
         )),
     }

@@ -1,4 +1,4 @@
-//! `headwater export`: records of a topic to a file that `import` reads back.
+//! `headwater export`: writes a topic's records to a file that `import` can read.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -18,14 +18,14 @@ use crate::signal::Stop;
 
 #[derive(Args)]
 pub(crate) struct Export {
-    /// The file, in place of what is there; `-` or nothing is the standard output
+    /// File to write, which is overwritten if it exists; `-` means standard output [default: standard output]
     file: Option<PathBuf>,
-    /// The topic
+    /// Topic to export
     #[arg(long)]
     topic: String,
     #[command(flatten)]
     range: Range,
-    /// How records are written; only json keeps all of them [default: by the file's name, else json]
+    /// Output format. Only json is lossless [default: csv for a .csv file, otherwise json]
     #[arg(long, value_enum)]
     format: Option<Format>,
     #[command(flatten)]
@@ -85,7 +85,7 @@ pub(crate) fn export(options: &Export, output: &mut Output) -> Result<(), Failur
     store.close()
 }
 
-/// A file whose errors say which one it is.
+/// A file that adds its name to write errors.
 struct Named {
     file: File,
     name: String,
@@ -102,6 +102,6 @@ impl Write for Named {
 }
 
 fn bar(records: u64) -> ProgressBar {
-    let style = ProgressStyle::with_template("{bar:40} {pos} of {len} records, {eta} left").expect("it is well formed");
+    let style = ProgressStyle::with_template("{bar:40} {pos} of {len} records, {eta} left").expect("the progress bar template is valid");
     ProgressBar::new(records).with_style(style)
 }

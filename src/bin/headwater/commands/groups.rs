@@ -1,4 +1,4 @@
-//! `headwater groups`: who reads what, how far they have come, and setting them to another place.
+//! `headwater groups`: lists consumer groups, shows their lag, resets their offsets and deletes them.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -17,25 +17,27 @@ use crate::output::{Output, Row};
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Lists all groups
+    /// List all consumer groups
     List,
-    /// Shows how far groups have come, partition by partition, and who reads
+    /// Show the committed offset, log end offset, lag and assigned member for each partition
     Describe {
-        /// The groups [default: all]
+        /// Groups to describe [default: all]
         groups: Vec<String>,
     },
-    /// Sets a group that nobody reads for to another place
+    /// Reset the committed offsets of a group that has no members
     Reset {
+        /// Group to reset
         group: String,
-        /// An offset, a time such as 2013-06-01 or -1h, earliest, latest
-        #[arg(long, value_name = "PLACE", value_parser = place, allow_hyphen_values = true)]
+        /// New position: an offset, a time such as 2013-06-01 (UTC) or -1h, earliest or latest
+        #[arg(long, value_name = "POSITION", value_parser = place, allow_hyphen_values = true)]
         to: Start,
-        /// In this topic; may be given several times [default: where it has committed]
+        /// Topic to reset; can be repeated [default: all topics for which the group has committed offsets]
         #[arg(long = "topic", value_name = "TOPIC")]
         topics: Vec<String>,
     },
-    /// Forgets a group that nobody reads for
+    /// Delete a group that has no members, with its committed offsets
     Delete {
+        /// Group to delete
         group: String,
         #[command(flatten)]
         consent: Consent,
@@ -57,18 +59,18 @@ impl Row for Listed {
     }
 }
 
-/// A group in one partition.
+/// A consumer group's position and lag in one partition.
 #[derive(Serialize)]
 struct Progress {
     group: String,
     topic: String,
     partition: PartitionId,
-    /// The next offset that it has not done with; null where it has committed nothing.
+    /// The committed offset, or `None` if the group has not committed in this partition.
     committed: Option<Offset>,
     end: Offset,
-    /// Without transaction markers and aborted records.
+    /// The number of unread records, excluding transaction markers and aborted records.
     lag: u64,
-    /// Who reads it.
+    /// The ID of the member that the partition is assigned to.
     member: Option<String>,
 }
 
@@ -111,7 +113,7 @@ pub(crate) fn groups(options: &At<Command>, output: &mut Output) -> Result<(), F
             output.table(&reset(&mut *store, group, *to, topics)?)?;
         }
         Command::Delete { group, consent } => {
-            consent.ask(&format!("forget how far group {group} has come"))?;
+            consent.ask(&format!("delete group {group} and its committed offsets"))?;
             store.delete_group(group)?;
             output.say(&Deleted { group, done: "deleted" }, format_args!("group {group} deleted"))?;
         }
@@ -136,21 +138,21 @@ impl From<GroupListing> for Listed {
     }
 }
 
-/// What a group has committed, and what its members read without having committed anything.
+/// Returns one row for each partition that has a committed offset of `group` or is assigned to one of its members.
 fn describe(store: &mut dyn Store, group: &str) -> Result<Vec<Progress>, Failure> {
     let committed: Positions = store.committed(group)?.into_iter().collect();
     let members = store.members(group)?;
     let read = members.iter().flat_map(|member| &member.partitions);
     let places: BTreeSet<TopicPartition> = committed.keys().chain(read).cloned().collect();
     if places.is_empty() && members.is_empty() {
-        let words = format!("there is no group {group:?}: nobody reads for it, and nothing is committed");
+        let words = format!("group {group:?} does not exist: it has no members and no committed offsets");
         return Err(Failure::new(Exit::NotFound, "unknown_group", words));
     }
     let unreadable = store.count_unreadable(group)?;
     let mut progress = Vec::new();
     let mut topic: Option<(TopicName, Vec<Range<Offset>>)> = None;
     for place in places {
-        // The places of a topic stand together.
+        // The set is sorted by topic, so each topic's ranges are fetched only once.
         if topic.as_ref().is_none_or(|(name, ..)| *name != place.topic) {
             topic = Some((place.topic.clone(), store.ranges(&place.topic)?));
         }
@@ -179,7 +181,7 @@ fn reset(store: &mut dyn Store, group: &str, to: Start, topics: &[String]) -> Re
         topics.dedup();
     }
     if topics.is_empty() {
-        let words = format!("group {group} has committed nothing yet: say --topic TOPIC");
+        let words = format!("group {group} has no committed offsets; pass --topic TOPIC to choose the topic to reset");
         return Err(Failure::new(Exit::NotFound, "unknown_group", words));
     }
     let mut places = Vec::new();

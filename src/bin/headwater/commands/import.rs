@@ -1,4 +1,4 @@
-//! `headwater import`: a file of CSV or JSON lines becomes records of a topic.
+//! `headwater import`: sends the rows of a CSV file or the lines of a JSON Lines file to a topic.
 
 use std::borrow::Cow;
 use std::fs::File;
@@ -23,42 +23,43 @@ use crate::format::json_line::Written;
 use crate::output::Output;
 use crate::signal::Stop;
 
-/// What is sent together: so many records, or bytes of values.
+/// The number of records at which a batch is sent.
 const BATCH: usize = 2000;
+/// The total size of the values, in bytes, at which a batch is sent.
 const BATCH_BYTES: usize = 512 << 10;
-/// In so many rows a column of times is looked for.
+/// The maximum number of CSV rows that are scanned to detect a timestamp column.
 const ROWS_AHEAD: usize = 1000;
 
-/// What is said of texts in another encoding.
-const NO_UTF8: &str = "it is no UTF-8; `iconv -f LATIN1 -t UTF-8` or the like makes it so";
+/// The error message for input that is not UTF-8.
+const NO_UTF8: &str = "invalid UTF-8; convert the file, for example with `iconv -f LATIN1 -t UTF-8`";
 
-/// For `--time`: the time of the import.
+/// The `--time` value that gives every record the current time.
 const NOW: &str = "now";
 
-/// What becomes of a file that has a line which is none.
+/// The error kind for an input line that cannot be parsed.
 const UNREADABLE: &str = "invalid_record";
 
 #[derive(Args)]
 pub(crate) struct Import {
-    /// The file; `-` is the standard input
+    /// File to import; `-` means standard input
     file: PathBuf,
-    /// The topic; it is made if it is not there
+    /// Topic to import into. It is created if it does not exist
     #[arg(long)]
     topic: String,
-    /// The column or field that is the records' key
+    /// Column or JSON field to use as the record key [default: no key]
     #[arg(long, value_name = "COLUMN")]
     key: Option<String>,
-    /// The column or field that is the records' time; `now` for that of the import [default: the one column of a CSV file
-    /// that has dates with times and zones]
+    /// Column or JSON field to use as the record timestamp, or `now` for the current time [default: the CSV column that
+    /// holds timestamps with a UTC offset, if there is exactly one; otherwise now]
     #[arg(long, value_name = "COLUMN")]
     time: Option<String>,
-    /// What becomes of records without a time, where the others have one [default: the import ends there]
+    /// How to handle a record whose timestamp column is empty [default: stop with an error]
     #[arg(long, value_enum)]
     time_missing: Option<Timeless>,
-    /// What the file is [default: by its name]
+    /// Input format [default: from the file extension: .csv, .json, .jsonl or .ndjson]
     #[arg(long, value_enum)]
     format: Option<Form>,
-    /// How many partitions the topic gets if it is made
+    /// Number of partitions, if the topic has to be created
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     partitions: PartitionId,
     #[command(flatten)]
@@ -67,20 +68,20 @@ pub(crate) struct Import {
     target: Target,
 }
 
-/// What becomes of a record without a time.
+/// The policy for a record whose timestamp column is empty.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Timeless {
-    /// It is left out
+    /// Skip the record
     Skip,
-    /// It gets the time of the import
+    /// Use the current time
     Now,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Form {
-    /// A line of names, then a record a line, which becomes a JSON object
+    /// A header line, then one row per record. Each row becomes a JSON object
     Csv,
-    /// A JSON value a line; records that `export` has written become what they were
+    /// One JSON value per line. Lines written by `export` are restored with their key, headers and timestamp
     Json,
 }
 
@@ -88,9 +89,9 @@ enum Form {
 struct Imported<'a> {
     topic: &'a str,
     records: u64,
-    /// Those without a time.
+    /// The number of records that were skipped because they had no timestamp.
     skipped: u64,
-    /// The column that their times are from; null for the time of the import.
+    /// The column that supplied the timestamps, or `None` if the current time was used.
     time: Option<&'a str>,
     seconds: f64,
 }
@@ -119,7 +120,7 @@ pub(crate) fn import(options: &Import, output: &mut Output) -> Result<(), Failur
         Form::Json => options.read_lines(BufReader::new(input), named, &mut batch),
     };
     progress.finish_and_clear();
-    // What stands before a line that cannot be read is imported. Where sending has failed it would fail again.
+    // After a parse error or a signal, still send the records read so far. After a send error, do not try again.
     let is_to_be_sent = match &read {
         Ok(_) => true,
         Err(Failure::Because { exit: Exit::Stopped, .. } | Failure::Because { kind: UNREADABLE, .. }) => {
@@ -136,14 +137,14 @@ pub(crate) fn import(options: &Import, output: &mut Output) -> Result<(), Failur
     let time = read.and_then(|time| sent.map(|()| time)).map_err(before)?;
     let (time, seconds) = (time.as_deref(), started.elapsed().as_secs_f64());
     let of =
-        time.map_or_else(|| "of the import; --time COLUMN names another".into(), |column| format!("from {column}"));
-    let less = if skipped > 0 { format!("; {skipped} without a time were left out") } else { String::new() };
-    let words = format!("{records} records imported to {topic} in {seconds:.1} s; their times are {of}{less}");
+        time.map_or_else(|| "set to the current time (see --time)".into(), |column| format!("from {column}"));
+    let less = if skipped > 0 { format!("; skipped {skipped} without a timestamp") } else { String::new() };
+    let words = format!("{records} records imported to {topic} in {seconds:.1} s; timestamps {of}{less}");
     output.say(&Imported { topic: topic.as_str(), records, skipped, time, seconds }, words)?;
     store.close()
 }
 
-/// Opens the file, with a bar on terminals that shows how far it was read.
+/// Opens the input. For a file, also returns a progress bar that is shown on a terminal.
 fn open(path: &PathBuf) -> Result<(Box<dyn Read>, ProgressBar), Failure> {
     if path.as_os_str() == "-" {
         return Ok((Box::new(stdin()), ProgressBar::hidden()));
@@ -151,12 +152,12 @@ fn open(path: &PathBuf) -> Result<(Box<dyn Read>, ProgressBar), Failure> {
     let failed = |error| Failure::file(path.display(), &error);
     let file = File::open(path).map_err(failed)?;
     let style =
-        ProgressStyle::with_template("{bar:40} {bytes} of {total_bytes}, {eta} left").expect("it is well formed");
+        ProgressStyle::with_template("{bar:40} {bytes} of {total_bytes}, {eta} left").expect("the progress bar template is valid");
     let progress = ProgressBar::new(file.metadata().map_err(failed)?.len()).with_style(style);
     Ok((Box::new(progress.wrap_read(file)), progress))
 }
 
-/// Records that are sent together.
+/// The records that are waiting to be sent, and the import's running totals.
 struct Batch<'a> {
     options: &'a Import,
     store: &'a mut dyn Store,
@@ -164,14 +165,15 @@ struct Batch<'a> {
     stop: Stop,
     records: Vec<OwnedRecord>,
     bytes: usize,
-    /// Whether the topic is there. A file that is refused at its first line leaves none.
+    /// Whether the topic is known to exist. It is created at the first send, so an error on the first line leaves no
+    /// topic behind.
     is_made: bool,
     sent: u64,
     skipped: u64,
 }
 
 impl Batch<'_> {
-    /// Takes a record, or notes that there was one which is to be left out.
+    /// Adds a record and sends the batch if it is full. `None` counts as a skipped record.
     fn add(&mut self, record: Option<OwnedRecord>) -> Result<(), Failure> {
         let Some(record) = record else {
             self.skipped += 1;
@@ -212,7 +214,7 @@ impl Import {
             (None, "csv") => Ok(Form::Csv),
             (None, "json" | "jsonl" | "ndjson") => Ok(Form::Json),
             _ => {
-                Err(Failure::usage(format!("what {} is does not show: say --format csv or json", self.file.display())))
+                Err(Failure::usage(format!("cannot detect the format of {}; pass --format csv or --format json", self.file.display())))
             }
         }
     }
@@ -221,48 +223,48 @@ impl Import {
         Failure::new(Exit::Failed, UNREADABLE, format!("{} line {line}: {why}", self.file.display()))
     }
 
-    /// Refuses to say what becomes of records without a time where none has one.
+    /// Rejects `--time-missing` if the import has no timestamp column.
     fn check_timeless(&self, has_times: bool) -> Result<(), Failure> {
         match self.time_missing {
             Some(_) if !has_times => Err(Failure::usage(
-                "--time-missing is for records without a time where the others have one: --time COLUMN says where those are",
+                "--time-missing needs a timestamp column; pass --time COLUMN",
             )),
             _ => Ok(()),
         }
     }
 
-    /// The time that stands in a column; `None` if the record is to be left out for want of one.
+    /// Parses the timestamp `text` from `column`. Returns `None` if it is empty and the record is to be skipped.
     fn time_in(&self, column: &str, text: &str) -> Result<Option<Timestamp>, String> {
         match self.time_missing {
             _ if !text.is_empty() => time(text).map(Some).map_err(|error| format!("{column}: {error}")),
             Some(Timeless::Skip) => Ok(None),
             Some(Timeless::Now) => Ok(Some(SystemTime::now().into())),
             None => Err(format!(
-                "{column} is empty, and the records' times are from there; --time-missing skip leaves such records out, \
-                 --time-missing now gives them the time of the import"
+                "timestamp column {column} is empty; pass `--time-missing skip` to skip such records, or \
+                 `--time-missing now` to use the current time"
             )),
         }
     }
 
-    /// Sends the rows of a CSV file. The column that the times are from, if there is one.
+    /// Adds the rows of a CSV file to `batch`. Returns the name of the timestamp column, if there is one.
     fn read_csv(&self, input: Box<dyn Read>, batch: &mut Batch<'_>) -> Result<Option<String>, Failure> {
         let mut rows = csv::Reader::from_reader(input);
         let names = rows.headers().map_err(|error| self.wrong(1, reason(&error)))?.clone();
         if let Some(name) =
             names.iter().enumerate().find(|(at, name)| names.iter().take(*at).any(|other| other == *name))
         {
-            return Err(self.wrong(1, format_args!("two columns have the name {:?}", name.1)));
+            return Err(self.wrong(1, format_args!("duplicate column name {:?}", name.1)));
         }
         let column = |name: &str| {
             let known = || names.iter().collect::<Vec<_>>().join(", ");
             let at = names.iter().position(|known| known == name);
-            at.ok_or_else(|| Failure::usage(format!("there is no column {name:?}; there are {}", known())))
+            at.ok_or_else(|| Failure::usage(format!("column {name:?} does not exist; the columns are {}", known())))
         };
         let key = self.key.as_deref().map(column).transpose()?;
         let mut time_at = self.time.as_deref().filter(|name| *name != NOW).map(column).transpose()?;
         let names_json: Vec<String> = names.iter().map(quoted).collect();
         let (mut rows, mut ahead) = (rows.into_records(), Vec::new());
-        // The first rows may be some without a time.
+        // Read ahead to detect the timestamp column, because it may be empty in the first rows.
         let mut moments = Vec::new();
         while self.time.is_none() && moments.is_empty() && ahead.len() < ROWS_AHEAD {
             let Some(row) = rows.next() else { break };
@@ -289,7 +291,7 @@ impl Import {
         Ok(time_at.map(|at| names[at].to_owned()))
     }
 
-    /// Sends the lines of a JSON file. The field that the times are from, if there is one.
+    /// Adds the lines of a JSON Lines file to `batch`. Returns the name of the timestamp field, if there is one.
     fn read_lines(
         &self,
         mut input: impl BufRead,
@@ -307,14 +309,14 @@ impl Import {
             if read? == 0 {
                 break;
             }
-            // Some programs begin a file with a mark that says that it is UTF-8.
+            // Strip the byte order mark that some programs write.
             let text = line.trim_start_matches('\u{feff}').trim();
             if text.is_empty() {
                 continue;
             }
             let is_plain = self.key.is_some() || self.time.is_some();
             if !is_plain && is_damage_report(text) {
-                note(format!("line {number} is a damage report of `dump`, and is not imported: {text}"));
+                note(format!("line {number} is a damage report from `dump`, not a record, and was skipped: {text}"));
                 continue;
             }
             let record = match Written::read(text).filter(|_| !is_plain) {
@@ -329,7 +331,7 @@ impl Import {
         Ok(times.map(str::to_owned))
     }
 
-    /// A record with a JSON text as its value; `None` if it is to be left out.
+    /// Builds a record whose value is the JSON `text`. Returns `None` if it is to be skipped for lack of a timestamp.
     fn record(&self, text: &str, time_of: Option<&str>) -> Result<Option<OwnedRecord>, String> {
         serde_json::from_str::<&RawValue>(text).map_err(|error| no_json(&error))?;
         let field = |name: &str| {
@@ -348,43 +350,43 @@ impl Import {
             }
             None => Some(SystemTime::now().into()),
         };
-        let key_of = |name: &String| field(name)?.ok_or_else(|| format!("there is no field {name:?}"));
+        let key_of = |name: &String| field(name)?.ok_or_else(|| format!("key field {name:?} is missing"));
         let key = self.key.as_ref().map(key_of).transpose()?.map(String::into_bytes);
         Ok(timestamp.map(|timestamp| OwnedRecord { key, value: Some(text.into()), headers: Vec::new(), timestamp }))
     }
 }
 
-/// What is wrong with a row, in words.
+/// Returns the error message for a CSV row that cannot be parsed.
 fn reason(error: &csv::Error) -> String {
     match error.kind() {
         csv::ErrorKind::Utf8 { .. } => NO_UTF8.into(),
         csv::ErrorKind::UnequalLengths { expected_len, len, .. } => {
             format!(
-                "the first line has {expected_len} fields, and this one {len}; a `\"` that is not closed does that, too"
+                "expected {expected_len} fields as in the header, found {len}; check for an unclosed `\"`"
             )
         }
         _ => error.to_string(),
     }
 }
 
-/// What is wrong with a line that should be JSON. The error itself calls it line 1.
+/// Returns the error message for a line of invalid JSON. It omits serde's line number, which is always 1.
 fn no_json(error: &serde_json::Error) -> String {
     let words = error.to_string();
     let what = words.split(" at line ").next().unwrap_or_default();
-    format!("it is no JSON: {what} at column {}", error.column())
+    format!("invalid JSON: {what} at column {}", error.column())
 }
 
 fn rows_line(error: &csv::Error) -> u64 {
     error.position().map_or(0, csv::Position::line)
 }
 
-/// The columns of a row that are dates with times and zones.
+/// Returns the indexes of the cells in `row` that are timestamps with a UTC offset.
 fn moments_of(row: &csv::StringRecord) -> Vec<usize> {
     let moments = row.iter().enumerate().filter(|(_, cell)| cell.parse::<jiff::Timestamp>().is_ok());
     moments.map(|(at, _)| at).collect()
 }
 
-/// A cell as JSON: a number if it is written as JSON writes numbers, null if it is empty, and else a text.
+/// Converts a CSV cell to JSON: null if it is empty, a number if it is a valid JSON number, and a string otherwise.
 fn json(cell: &str) -> String {
     let may_be_number = cell.starts_with(|first: char| first == '-' || first.is_ascii_digit());
     match cell {
@@ -397,5 +399,5 @@ fn json(cell: &str) -> String {
 }
 
 fn quoted(text: &str) -> String {
-    serde_json::to_string(text).expect("a text is JSON")
+    serde_json::to_string(text).expect("a string always serializes to JSON")
 }

@@ -1,4 +1,4 @@
-//! `headwater completions` and `headwater man`: what shells and `man` want to know.
+//! `headwater completions` and `headwater man`: generate shell completion scripts and man pages.
 
 use std::path::PathBuf;
 
@@ -11,19 +11,19 @@ use crate::output::Output;
 
 #[derive(Args)]
 pub(crate) struct Completions {
-    /// The shell
+    /// Shell to generate completions for
     shell: Shell,
 }
 
 #[derive(Args)]
 pub(crate) struct Manual {
-    /// Writes a page for each command into this directory [default: the first page, to the standard output]
+    /// Write one page per command into this directory [default: print the top-level page to stdout]
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
 }
 
 pub(crate) fn completions(options: &Completions, mut program: Command, output: &mut Output) -> Result<(), Failure> {
-    // It panics where it cannot write, so not to a pipe that may be closed.
+    // Generate into a buffer, because `clap_complete` panics on a write error such as a closed pipe.
     let mut script = Vec::new();
     clap_complete::generate(options.shell, &mut program, "headwater", &mut script);
     Ok(std::io::Write::write_all(output, &script)?)

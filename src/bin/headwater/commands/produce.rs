@@ -1,4 +1,4 @@
-//! `headwater produce`: a record from the command line, or one for each line of the standard input.
+//! `headwater produce`: sends one record from the command line, or one record per line of stdin.
 
 use std::io::{BufRead, BufReader, IsTerminal, Write, stdin};
 
@@ -12,28 +12,28 @@ use crate::backend::target::{Missing, Target};
 use crate::exit::{Failure, note};
 use crate::output::Output;
 
-/// The most records that are sent together.
+/// The maximum number of records per send.
 const BATCH: usize = 1000;
 
 #[derive(Args)]
 pub(crate) struct Produce {
-    /// The topic
+    /// Topic to send to. It must exist
     topic: String,
-    /// The record's value; without it each line of the standard input is one
+    /// Record value [default: one record per line of standard input]
     value: Option<String>,
-    /// The key
+    /// Record key [default: no key]
     #[arg(long, conflicts_with = "separator")]
     key: Option<String>,
-    /// What stands between key and value in a line
+    /// Split each input line into key and value at the first occurrence of this text
     #[arg(long, value_name = "TEXT", conflicts_with = "value")]
     separator: Option<String>,
-    /// A header; may be given several times
+    /// Header to add to each record; can be repeated
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = pair)]
     headers: Vec<(String, String)>,
-    /// The record's time [default: now]
+    /// Record timestamp, such as 2013-06-01T08:30 (UTC), -1h or Unix milliseconds [default: now]
     #[arg(long, value_parser = time, allow_hyphen_values = true)]
     time: Option<Timestamp>,
-    /// The partition [default: by the key, as Kafka's clients do]
+    /// Partition to send to [default: chosen by the key's hash, as in Kafka clients]
     #[arg(long, value_name = "NUMBER")]
     partition: Option<PartitionId>,
     #[command(flatten)]
@@ -42,21 +42,21 @@ pub(crate) struct Produce {
     target: Target,
 }
 
-/// When a record counts as sent.
+/// The `--acks` option of the commands that send records.
 #[derive(Args)]
 pub(crate) struct Sync {
-    /// When a record counts as sent
+    /// Durability that a record must reach before it is acknowledged
     #[arg(long, value_enum, default_value = "synced")]
     acks: Safety,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Safety {
-    /// It is on the disk
+    /// Flushed to disk with fsync; survives a power failure
     Synced,
-    /// It survives the death of the process
+    /// Written to the page cache; survives a process crash, but not a power failure
     Appended,
-    /// It is on the disks of most nodes; refused without a cluster
+    /// Flushed to disk on a quorum of nodes; requires a cluster
     Replicated,
 }
 
@@ -70,9 +70,9 @@ impl Sync {
     }
 }
 
-/// Reads `name=value`.
+/// Parses a `name=value` argument.
 pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or("a `=` is missing, as in name=value")?;
+    let (name, value) = text.split_once('=').ok_or("the `=` is missing; use NAME=VALUE")?;
     Ok((name.into(), value.into()))
 }
 
@@ -99,7 +99,7 @@ struct Sender<'a> {
     sent: u64,
 }
 
-/// Where a record has come to lie.
+/// The topic, partition and offset of a sent record, as printed with `--json`.
 #[derive(Serialize)]
 struct Sent<'a> {
     topic: &'a str,
@@ -110,7 +110,7 @@ struct Sent<'a> {
 impl Sender<'_> {
     fn send_lines(&mut self) -> Result<(), Failure> {
         if stdin().is_terminal() {
-            note("a record a line; Ctrl-D ends");
+            note("type one record per line; press Ctrl-D to finish");
         }
         let mut input = BufReader::with_capacity(1 << 16, stdin());
         let (mut line, mut batch, mut number) = (Vec::new(), Vec::new(), 0);
@@ -120,12 +120,12 @@ impl Sender<'_> {
                 Ok(record) => batch.push(record),
                 Err(failure) => {
                     self.send(&batch)?;
-                    let before = format_args!("it is line {number}, and {} records before it were sent", self.sent);
+                    let before = format_args!("this is line {number}, and {} records before it were sent", self.sent);
                     return Err(failure.and(before));
                 }
             }
             line.clear();
-            // What has come is sent; nobody waits for a batch to be full.
+            // Send as soon as no complete line is buffered, so that slow input does not wait for a full batch.
             if batch.len() == BATCH || !input.buffer().contains(&b'\n') {
                 self.send(&batch)?;
                 batch.clear();
@@ -140,7 +140,7 @@ impl Sender<'_> {
             None => (key.as_ref().map(|key| key.clone().into_bytes()), line),
             Some(separator) => {
                 let at = line.windows(separator.len()).position(|part| part == separator.as_bytes());
-                let shown = || format!("there is no {separator:?} in the line {:?}", String::from_utf8_lossy(line));
+                let shown = || format!("separator {separator:?} is missing from the line {:?}", String::from_utf8_lossy(line));
                 let at = at.ok_or_else(|| Failure::usage(shown()))?;
                 (Some(line[..at].to_vec()), &line[at + separator.len()..])
             }
@@ -161,7 +161,7 @@ impl Sender<'_> {
         }
         let sent = self.store.send(self.topic, self.options.acks.acks(), &borrowed)?;
         self.sent += sent.len() as u64;
-        // For people, a line for each line that they have piped in would be too much.
+        // In text mode, records from stdin get one summary line instead of a line each.
         if self.output.is_json() || self.options.value.is_some() {
             for RecordMetadata { partition, offset } in sent {
                 let place = Sent { topic: self.topic.as_str(), partition, offset };

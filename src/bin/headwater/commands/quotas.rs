@@ -1,4 +1,4 @@
-//! `headwater quotas`: who may have how much.
+//! `headwater quotas`: lists, sets and removes rate limits.
 
 use clap::{Args, Subcommand};
 use headwater::{Principal, Quota, QuotaEntity, TopicName};
@@ -12,8 +12,8 @@ use crate::output::{Output, Row};
 
 const EXAMPLES: &str = "\
 Examples:
-  headwater quotas set --principal import --produce 1M       # bytes a second, over all its connections
-  headwater quotas set --principal --produce 10M --fetch 50M # each principal that has no quota of its own
+  headwater quotas set --principal import --produce 1M       # bytes per second, across all its connections
+  headwater quotas set --principal --produce 10M --fetch 50M # default for principals without their own quota
   headwater quotas set --principal import --client-id nightly --produce none
   headwater quotas set --topic raw --produce 20M
   headwater quotas remove --principal import";
@@ -21,24 +21,24 @@ Examples:
 #[derive(Subcommand)]
 #[command(after_help = EXAMPLES)]
 pub(crate) enum Command {
-    /// Lists all quotas
+    /// List all quotas
     List,
-    /// Limits what somebody may have in a second. Limits that are not named stay
+    /// Set rate limits for a principal, client ID or topic. Limits that are not given stay unchanged
     #[command(after_help = EXAMPLES)]
     Set {
         #[command(flatten)]
         entity: Entity,
-        /// Bytes that may be sent: a number, also with K, M or G; `none` is no limit
+        /// Produce limit in bytes per second; accepts K, M or G, or `none` for no limit
         #[arg(long, value_name = "BYTES", value_parser = limit)]
         produce: Option<Limit>,
-        /// Bytes that may be read
+        /// Fetch limit in bytes per second; accepts K, M or G, or `none` for no limit
         #[arg(long, value_name = "BYTES", value_parser = limit)]
         fetch: Option<Limit>,
-        /// Requests of Kafka clients
+        /// Limit on Kafka requests per second, or `none` for no limit
         #[arg(long, value_name = "NUMBER", value_parser = limit)]
         requests: Option<Limit>,
     },
-    /// Takes a quota away
+    /// Remove a quota
     #[command(after_help = EXAMPLES)]
     Remove {
         #[command(flatten)]
@@ -46,17 +46,18 @@ pub(crate) enum Command {
     },
 }
 
-/// Whom a quota is for.
+/// The principal, client ID or topic that a quota applies to.
 #[derive(Args)]
 #[group(required = true, multiple = true)]
 pub(crate) struct Entity {
-    /// A principal; without a name, each that has no quota of its own
+    /// Principal that the quota applies to. Omit NAME for the default quota of each principal
     #[arg(long, value_name = "NAME", num_args = 0..=1, value_parser = principal)]
     principal: Option<Option<Principal>>,
-    /// Clients that call themselves so, of that principal if one is named; without a name, each that has no quota of its own
+    /// Client ID that the quota applies to; can be combined with --principal. Omit NAME for the default quota of each
+    /// client ID
     #[arg(long, value_name = "NAME", num_args = 0..=1)]
     client_id: Option<Option<String>>,
-    /// A topic, by whomever it is used; without a name, each that has no quota of its own
+    /// Topic that the quota applies to, across all clients. Omit NAME for the default quota of each topic
     #[arg(long, value_name = "NAME", num_args = 0..=1, conflicts_with_all = ["principal", "client_id"])]
     topic: Option<Option<String>>,
 }
@@ -75,7 +76,7 @@ impl Entity {
     }
 }
 
-/// What is allowed in a second; `None` is everything.
+/// A limit per second; `None` means unlimited.
 #[derive(Clone, Copy)]
 pub(crate) struct Limit(Option<u64>);
 
@@ -83,10 +84,10 @@ fn limit(text: &str) -> Result<Limit, String> {
     if text == "none" {
         return Ok(Limit(None));
     }
-    amount(text).map(|number| Limit(Some(number))).map_err(|error| format!("{error}; `none` is no limit"))
+    amount(text).map(|number| Limit(Some(number))).map_err(|error| format!("{error}; pass `none` for no limit"))
 }
 
-/// A quota. A part of the entity that is null is each that has no quota of its own.
+/// A quota as an output row. In JSON, a null `principal`, `client_id` or `topic` marks a default quota.
 #[derive(Serialize)]
 struct Listed {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -138,7 +139,7 @@ pub(crate) fn quotas(options: &At<Command>, output: &mut Output) -> Result<(), F
         }
         Command::Set { entity, produce, fetch, requests } => {
             if produce.is_none() && fetch.is_none() && requests.is_none() {
-                return Err(Failure::usage("no limit is named: say --produce, --fetch or --requests"));
+                return Err(Failure::usage("no limit was given; pass --produce, --fetch or --requests"));
             }
             let entity = entity.read()?;
             let mut store = options.target.open(missing)?;
@@ -156,7 +157,7 @@ pub(crate) fn quotas(options: &At<Command>, output: &mut Output) -> Result<(), F
             let entity = entity.read()?;
             let mut store = options.target.open(missing)?;
             let Some((_, quota)) = store.quotas()?.into_iter().find(|(known, _)| *known == entity) else {
-                let words = format!("there is no quota for {entity}; `headwater quotas list` shows them");
+                let words = format!("there is no quota for {entity}; run `headwater quotas list` to see the quotas");
                 return Err(Failure::new(Exit::NotFound, "unknown_quota", words));
             };
             store.set_quota(&entity, Quota::default())?;

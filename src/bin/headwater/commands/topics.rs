@@ -1,4 +1,4 @@
-//! `headwater topics`: topics are listed, described, made, altered and deleted.
+//! `headwater topics`: lists, describes, creates, alters and deletes topics.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -24,37 +24,43 @@ pub(crate) struct Topics {
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Lists all topics; the default
+    /// List all topics (the default subcommand)
     List,
-    /// Shows settings and partitions
-    Describe { topic: String },
-    /// Makes a topic
+    /// Show a topic's settings and the start and end offset of each partition
+    Describe {
+        /// Topic to describe
+        topic: String,
+    },
+    /// Create a topic
     Create {
+        /// Topic to create
         topic: String,
         #[command(flatten)]
         change: Change,
     },
-    /// Changes settings while the topic is in use, or adds partitions
+    /// Change a topic's settings or add partitions
     Alter {
+        /// Topic to change
         topic: String,
         #[command(flatten)]
         change: Change,
     },
-    /// Deletes a topic with all its records
+    /// Delete a topic and all its records
     Delete {
+        /// Topic to delete
         topic: String,
         #[command(flatten)]
         consent: Consent,
     },
 }
 
-/// How a topic is to be.
+/// The partition count and settings for `topics create` and `topics alter`.
 #[derive(Args)]
 pub(crate) struct Change {
-    /// How many partitions
+    /// Total number of partitions. `alter` can only increase it [default for `create`: 1]
     #[arg(long, value_name = "NUMBER")]
     partitions: Option<PartitionId>,
-    /// A setting by Kafka's name, such as retention.ms=86400000; may be given several times
+    /// Topic setting under its Kafka name, such as retention.ms=86400000; can be repeated
     #[arg(long = "set", value_name = "NAME=VALUE", value_parser = pair)]
     settings: Vec<(String, String)>,
 }
@@ -63,7 +69,8 @@ pub(crate) struct Change {
 struct Listed {
     topic: String,
     partitions: PartitionId,
-    /// Offsets from the logs' beginnings to their ends.
+    /// The sum of log end offset minus log start offset over all partitions. It includes offsets removed by compaction
+    /// and transaction markers.
     records: u64,
 }
 
@@ -121,7 +128,7 @@ pub(crate) fn topics(options: &Topics, output: &mut Output) -> Result<(), Failur
         }
         Command::Alter { topic, change } => {
             if change.partitions.is_none() && change.settings.is_empty() {
-                return Err(Failure::usage("nothing is to be altered: say --partitions or --set NAME=VALUE"));
+                return Err(Failure::usage("no change was given; pass --partitions NUMBER or --set NAME=VALUE"));
             }
             let topic = parse(topic)?;
             store.alter(&topic, change.partitions, &change.settings)?;
@@ -145,7 +152,9 @@ struct Changed<'a> {
 
 fn tell(store: &mut dyn Store, topic: &TopicName, done: &'static str, output: &mut Output) -> Result<(), Failure> {
     let partitions = store.config(topic)?.partitions;
-    let words = format!("topic {topic} {done}; partitions: {partitions}");
+    // `made` is the stable JSON value.
+    let verb = if done == "made" { "created" } else { done };
+    let words = format!("topic {topic} {verb}; partitions: {partitions}");
     output.say(&Changed { topic: topic.as_str(), done }, words)
 }
 

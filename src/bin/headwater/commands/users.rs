@@ -1,4 +1,4 @@
-//! `headwater users`: who may log in.
+//! `headwater users`: manages the SASL users and their passwords.
 
 use std::io::{BufRead, stdin};
 use std::path::PathBuf;
@@ -15,33 +15,35 @@ use crate::output::{Output, Row};
 
 const EXAMPLES: &str = "\
 Examples:
-  headwater users add admin --dir data                        # asks for the password
+  headwater users add admin --dir data                        # prompts for the password
   pwgen -s 24 1 | tee billing.pw | headwater users add billing --dir data
   headwater users add billing --new-password-file billing.pw --broker localhost:9093 --tls --user admin
   headwater users remove billing
 
-What users may do is up to `headwater acls`.";
+Use `headwater acls` to grant permissions to users.";
 
 #[derive(Subcommand)]
 #[command(after_help = EXAMPLES)]
 pub(crate) enum Command {
-    /// Lists the users, and how they can log in
+    /// List the users and their SASL mechanisms
     List,
-    /// Adds a user, or gives one another password
+    /// Add a user, or change a user's password
     #[command(after_help = EXAMPLES)]
     Add {
-        /// As the user says it when logging in
+        /// User name for SASL authentication
         name: String,
-        /// The password's file [default: you are asked, or else it is the standard input's first line]
+        /// Read the new password from the first line of this file [default: prompt on a terminal, otherwise read the
+        /// first line of standard input]
         #[arg(long, value_name = "FILE")]
         new_password_file: Option<PathBuf>,
-        /// Sends what is made of the password also where others can read it and try passwords with it: to another machine
-        /// without TLS
+        /// Allow sending the salted password hash to another machine without TLS. An eavesdropper could use it to guess
+        /// the password
         #[arg(long)]
         allow_insecure: bool,
     },
-    /// Removes a user. Who is logged in stays until the connection ends; ACLs hold at once
+    /// Remove a user. Open connections stay authenticated; to revoke access immediately, change the ACLs
     Remove {
+        /// User to remove
         name: String,
         #[command(flatten)]
         consent: Consent,
@@ -84,11 +86,10 @@ pub(crate) fn users(options: &At<Command>, output: &mut Output) -> Result<(), Fa
         Command::Add { name, new_password_file, allow_insecure } => {
             if let Some(address) = options.target.overheard().filter(|_| !allow_insecure) {
                 return Err(Failure::usage(format!(
-                    "whoever listens on the way to {address} could find out the password: say --tls; --allow-insecure does \
-                     without"
+                    "the password hash would be sent unencrypted to {address}; pass --tls, or --allow-insecure"
                 )));
             }
-            // Before the directory is taken: somebody may think for a while.
+            // Prompt before opening the backend, so that the directory is not locked while the user types.
             let password = match new_password_file {
                 Some(file) => password_in(file)?,
                 None => new_password(name)?,
@@ -96,11 +97,11 @@ pub(crate) fn users(options: &At<Command>, output: &mut Output) -> Result<(), Fa
             if password.is_empty() {
                 return Err(Failure::usage("the password is empty"));
             }
-            // The first one is added before anybody serves the directory.
+            // Create the directory if needed, so that the first user can be added before the broker first starts.
             let mut store = options.target.open(Missing::Made)?;
             let is_known = store.users()?.iter().any(|user| user.name == *name);
             store.set_password(name, &password)?;
-            let (done, words) = if is_known { ("altered", "has another password") } else { ("added", "can log in") };
+            let (done, words) = if is_known { ("altered", "has a new password") } else { ("added", "added") };
             output.say(&Changed { user: name, done }, format_args!("user {name} {words}"))?;
             store.close()
         }
@@ -108,7 +109,7 @@ pub(crate) fn users(options: &At<Command>, output: &mut Output) -> Result<(), Fa
             consent.ask(&format!("remove user {name}"))?;
             let mut store = options.target.open(Missing::Refused)?;
             if !store.remove_user(name)? {
-                let words = format!("there is no user {name:?}; `headwater users list` shows them");
+                let words = format!("user {name:?} does not exist; run `headwater users list` to see the users");
                 return Err(Failure::new(Exit::NotFound, "unknown_user", words));
             }
             output.say(&Changed { user: name, done: "removed" }, format_args!("user {name} removed"))?;
@@ -117,16 +118,16 @@ pub(crate) fn users(options: &At<Command>, output: &mut Output) -> Result<(), Fa
     }
 }
 
-/// Asks for a password twice, or reads a line where there is nobody to be asked.
+/// Prompts twice for a new password, or reads one line from stdin if it is not a terminal.
 fn new_password(name: &str) -> Result<String, Failure> {
     if !is_attended() {
         let mut line = String::new();
         stdin().lock().read_line(&mut line).map_err(|error| Failure::file("the standard input", &error))?;
         return Ok(line.trim_end_matches(['\r', '\n']).to_owned());
     }
-    let password = ask(&format!("new password of {name}: "))?;
-    if ask("once more: ")? != password {
-        return Err(Failure::usage("these are two passwords; nothing has changed"));
+    let password = ask(&format!("new password for {name}: "))?;
+    if ask("repeat the password: ")? != password {
+        return Err(Failure::usage("the passwords do not match; nothing was changed"));
     }
     Ok(password)
 }

@@ -1,4 +1,4 @@
-//! The fields of a JSON object, in their order and as they are written.
+//! Parses a JSON object while keeping the order of its fields and the exact text of their values.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -6,11 +6,11 @@ use std::fmt;
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-/// Names and values.
+/// The fields of a JSON object, as names and unparsed values in their original order.
 pub(crate) struct Fields<'a>(pub(crate) Vec<(Cow<'a, str>, &'a RawValue)>);
 
 impl<'a> Fields<'a> {
-    /// A field by its name.
+    /// Returns the value of the first field called `name`.
     pub(crate) fn get(&self, name: &str) -> Option<&'a RawValue> {
         self.0.iter().find(|(field, _)| field == name).map(|(_, value)| *value)
     }
@@ -40,6 +40,6 @@ impl<'de> Visitor<'de> for Object {
     }
 }
 
-/// A name, borrowed where it has no escapes.
+/// A field name, borrowed from the input unless it contains escapes.
 #[derive(serde::Deserialize)]
 struct Name<'a>(#[serde(borrow)] Cow<'a, str>);

@@ -1,7 +1,7 @@
-//! A record as a line of JSON, and back, without losing a byte.
+//! The lossless JSON Lines record format that `export` writes and `import` reads.
 //!
-//! Keys and values are texts. A value that is a JSON object or array stands there as such. What is no text is in
-//! `key_base64` or `value_base64`.
+//! Keys and values are JSON strings. A value that is itself a JSON object or array is embedded unchanged. Bytes that
+//! are not valid UTF-8 go in `key_base64` or `value_base64`.
 
 use std::borrow::Cow;
 
@@ -14,7 +14,7 @@ use serde_json::value::RawValue;
 
 use crate::args::position;
 
-/// A record on its way out.
+/// A record with its topic and partition, which serializes as one JSON line.
 pub(crate) struct Line<'a> {
     pub(crate) topic: &'a TopicName,
     pub(crate) partition: PartitionId,
@@ -61,19 +61,20 @@ fn entry<M: SerializeMap>(map: &mut M, name: &str, bytes: Option<&[u8]>) -> Resu
     }
 }
 
-/// The bytes as JSON, if they are an object or an array that stands in one line.
+/// Returns `bytes` as raw JSON if they are exactly one object or array with no newline.
 pub(crate) fn json(bytes: &[u8]) -> Option<&RawValue> {
     let may_be = matches!(bytes.first(), Some(b'{' | b'[')) && !bytes.contains(&b'\n');
     let json: &RawValue = may_be.then(|| serde_json::from_slice(bytes).ok()).flatten()?;
-    // What stands behind it would be lost.
+    // The parser drops trailing whitespace, so embedding such a value would not be lossless.
     (json.get().len() == bytes.len()).then_some(json)
 }
 
-/// A record on its way in: what a [`Line`] was written from. Where it lay does not matter any more.
+/// A record parsed from a serialized [`Line`]. The original topic, partition and offset must be present but are
+/// ignored.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Written<'a> {
-    /// Null is something else than nothing: it is written for a record without a key.
+    /// `None` if the field is absent, and `Some(None)` if it is null, which marks a record without a key.
     #[serde(borrow, default, deserialize_with = "there")]
     key: Option<Option<Cow<'a, str>>>,
     #[serde(borrow, default)]
@@ -107,7 +108,8 @@ fn there<'de, T: Deserialize<'de>, D: Deserializer<'de>>(field: D) -> Result<Opt
 }
 
 impl<'a> Written<'a> {
-    /// Reads a line; `None` if it has not exactly the fields of a [`Line`], and is somebody else's.
+    /// Parses an exported record. Returns `None` if `line` does not have exactly the fields of a [`Line`]; the caller
+    /// then treats it as plain JSON data.
     pub(crate) fn read(line: &'a str) -> Option<Self> {
         let written: Self = serde_json::from_str(line).ok()?;
         let has_key = written.key.is_some() != written.key_base64.is_some();
@@ -130,20 +132,20 @@ impl<'a> Written<'a> {
 }
 
 fn time(text: &str) -> Result<Timestamp, String> {
-    // A time that no calendar has is a number, and may be before 1970.
+    // A timestamp outside the calendar's range is exported as Unix milliseconds, which may be negative.
     text.parse().map(Timestamp).or_else(|_| position::time(text))
 }
 
 fn bytes(text: Option<String>, base64: Option<&str>) -> Result<Option<Vec<u8>>, String> {
     match base64 {
-        Some(base64) => STANDARD.decode(base64).map(Some).map_err(|error| format!("that is no base64: {error}")),
+        Some(base64) => STANDARD.decode(base64).map(Some).map_err(|error| format!("invalid base64: {error}")),
         None => Ok(text.map(String::into_bytes)),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    // A topic that was exported and imported again is another one.
+    // These tests guard against an export and import changing a topic's records.
 
     use std::time::Duration;
 
@@ -169,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_other_fields_than_a_record_is_somebody_else_s() {
+    fn line_with_other_fields_is_not_an_exported_record() {
         let record = r#"{"topic":"t","partition":0,"offset":7,"time":"2013-01-01T10:00:00Z","key":null,"value":null}"#;
         assert_eq!(Written::read(record).unwrap().into_record().unwrap().value, None);
         for (from, to) in [
@@ -185,7 +187,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_record_comes_back_from_its_line_byte_by_byte(record in record()) {
+        fn record_round_trips_through_json_line(record in record()) {
             let topic = Broker::in_memory().unwrap().topic("t").create().unwrap();
             topic.producer().unwrap().send(record.as_record()).unwrap();
             let mut reader = topic.consumer(Start::Earliest).build().unwrap();

@@ -1,4 +1,4 @@
-//! How records are written: their values alone, as lines of JSON, or as CSV.
+//! Output formats for records: values only, JSON Lines, or CSV.
 
 pub(crate) mod json_fields;
 pub(crate) mod json_line;
@@ -16,23 +16,23 @@ use crate::format::json_line::{Line, json};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Format {
-    /// The value, and a line's end
+    /// The value only, followed by a newline
     Value,
-    /// An object a line: topic, partition, offset, time, key, value, headers
+    /// One object per line, with topic, partition, offset, time, key, value and headers
     Json,
-    /// The fields of values that are JSON objects, as the first one has them; of others time, key and value
+    /// One column per field of the first record's JSON value, or time, key and value if that value is not a JSON object
     Csv,
 }
 
-/// Writes records in one format.
+/// A writer of records in one [`Format`].
 pub(crate) struct Printer {
     format: Format,
-    /// The columns of CSV, once there was a record.
+    /// The CSV columns, which the first record determines.
     columns: Option<Columns>,
 }
 
 enum Columns {
-    /// Of values that are objects.
+    /// The field names of the first record, whose value was a JSON object.
     Fields(Vec<String>),
     Record,
 }
@@ -85,29 +85,29 @@ impl Printer {
             self.columns = Some(columns);
         }
         let refuse = |what: &str| {
-            let words = format!("{} {what}; the format json loses nothing", place());
+            let words = format!("cannot write {} as CSV: {what}; use --format json", place());
             Err(Failure::new(Exit::Failed, "invalid_record", words))
         };
         match (&self.columns, fields) {
             (Some(Columns::Fields(names)), Some(fields)) => {
                 if let Some((strange, _)) = fields.0.iter().find(|(name, _)| !names.iter().any(|known| known == name)) {
-                    return refuse(&format!("has the field {strange:?}, and the first record had not"));
+                    return refuse(&format!("its field {strange:?} is not in the first record, which sets the columns"));
                 }
                 let cell = |name: &String| fields.get(name).map_or_else(String::new, text);
                 let cells: Vec<String> = names.iter().map(cell).collect();
                 row(out, cells.iter().map(String::as_str))
             }
-            (Some(Columns::Fields(_)), None) => refuse("has no fields, and the first record had"),
+            (Some(Columns::Fields(_)), None) => refuse("unlike the first record, its value is not a JSON object"),
             _ => {
                 let texts = [record.key().unwrap_or_default(), record.value()].map(str::from_utf8);
-                let [Ok(key), Ok(value)] = texts else { return refuse("is no text") };
+                let [Ok(key), Ok(value)] = texts else { return refuse("its key or value is not UTF-8") };
                 row(out, [&*position::show(record.timestamp()), key, value])
             }
         }
     }
 }
 
-/// A field as CSV has it: texts without quotes, nothing for null.
+/// Converts a JSON value to a CSV cell: strings are unquoted, and null becomes an empty cell.
 fn text(value: &RawValue) -> String {
     match value.get() {
         "null" => String::new(),
@@ -117,8 +117,8 @@ fn text(value: &RawValue) -> String {
 }
 
 fn row<'a>(out: &mut dyn Write, cells: impl IntoIterator<Item = &'a str>) -> Result<(), Failure> {
-    // Into memory first: the writer would flush `out` with each row.
+    // Encode into a buffer, because a `csv::Writer` on `out` would flush it after every row.
     let mut row = csv::Writer::from_writer(Vec::new());
-    row.write_record(cells).expect("memory takes it");
-    Ok(out.write_all(&row.into_inner().expect("memory takes it"))?)
+    row.write_record(cells).expect("writing to a Vec cannot fail");
+    Ok(out.write_all(&row.into_inner().expect("writing to a Vec cannot fail"))?)
 }

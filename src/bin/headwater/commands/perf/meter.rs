@@ -1,4 +1,4 @@
-//! Latencies and throughput while something runs, and what they come to.
+//! Collects latency and throughput during a `perf` run, and summarizes them.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-/// How finely throughput is noted.
+/// The length of the intervals in which records are counted.
 const TICK: Duration = Duration::from_millis(10);
-/// How many steps it is shown in.
+/// The maximum number of points in the throughput graph.
 const STEPS: usize = 60;
 
 pub(crate) struct Meter {
     started: Instant,
-    /// In ns.
+    /// The latencies, in nanoseconds.
     latencies: Histogram<u64>,
-    /// Records in each tick.
+    /// The number of records in each interval of length [`TICK`].
     ticks: Vec<u64>,
     records: u64,
 }
@@ -26,18 +26,18 @@ impl Meter {
     }
 
     pub(crate) fn since(started: Instant) -> Self {
-        let latencies = Histogram::new(3).expect("three digits are allowed");
+        let latencies = Histogram::new(3).expect("3 significant digits is a valid histogram precision");
         Self { started, latencies, ticks: Vec::new(), records: 0 }
     }
 
-    /// Notes that something took so long, and how many records it has brought on.
+    /// Records the latency of one operation and the number of records that it handled.
     pub(crate) fn note(&mut self, took: Duration, records: u64) {
         let ns = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-        self.latencies.record(ns).expect("it grows as it has to");
+        self.latencies.record(ns).expect("an auto-resizing histogram accepts any value");
         self.count(records);
     }
 
-    /// Notes records alone.
+    /// Counts records towards the throughput without recording a latency.
     pub(crate) fn count(&mut self, records: u64) {
         let tick = (self.started.elapsed().as_nanos() / TICK.as_nanos()) as usize;
         if self.ticks.len() <= tick {
@@ -47,9 +47,9 @@ impl Meter {
         self.records += records;
     }
 
-    /// Takes in what another has noted since the same moment.
+    /// Merges `other`, which must have the same start time, into this meter.
     pub(crate) fn add(&mut self, other: &Self) {
-        self.latencies.add(&other.latencies).expect("both take any value");
+        self.latencies.add(&other.latencies).expect("auto-resizing histograms can always be merged");
         self.ticks.resize(self.ticks.len().max(other.ticks.len()), 0);
         self.ticks.iter_mut().zip(&other.ticks).for_each(|(mine, theirs)| *mine += theirs);
         self.records += other.records;
@@ -76,7 +76,7 @@ impl Meter {
     }
 }
 
-/// What a run came to.
+/// The results of a `perf` run.
 #[derive(Serialize)]
 pub(crate) struct Report {
     pub(crate) what: String,
@@ -86,7 +86,7 @@ pub(crate) struct Report {
     records_per_second: f64,
     megabytes_per_second: f64,
     latency_us: Latency,
-    /// How long a step of the next is.
+    /// The time that each entry of `records_per_second_by_step` covers.
     pub(crate) step_seconds: f64,
     pub(crate) records_per_second_by_step: Vec<f64>,
     #[serde(skip)]
@@ -115,7 +115,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// A number as people say it: `1.25 M`.
+/// Formats a number with an SI prefix, such as `1.25 M`.
 pub(crate) fn short(number: f64) -> String {
     match number {
         1e9.. => format!("{:.2} G", number / 1e9),
@@ -125,7 +125,7 @@ pub(crate) fn short(number: f64) -> String {
     }
 }
 
-/// Microseconds as people say them: `3.94 ms`.
+/// Formats microseconds in a suitable unit, such as `3.94 ms`.
 pub(crate) fn lasting(micros: f64) -> String {
     match micros {
         1e6.. => format!("{:.2} s", micros / 1e6),
@@ -134,10 +134,10 @@ pub(crate) fn lasting(micros: f64) -> String {
     }
 }
 
-/// Steps as a row of bars.
+/// Renders `steps` as a sparkline of block characters.
 fn bars(steps: &[f64]) -> String {
     const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let highest = steps.iter().copied().fold(f64::MIN_POSITIVE, f64::max);
-    // Between 0 and 7: the cast loses only what is behind the point.
+    // The rounded value is a whole number from 0 to 7, so the cast is exact.
     steps.iter().map(|step| BARS[(step / highest * 7.0).round() as usize]).collect()
 }

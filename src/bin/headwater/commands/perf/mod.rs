@@ -1,4 +1,4 @@
-//! `headwater perf`: how fast this machine, or a broker, takes and gives records.
+//! `headwater perf`: measures throughput and latency on this machine or against a broker.
 
 mod meter;
 mod plot;
@@ -20,9 +20,9 @@ use crate::exit::Failure;
 use crate::output::Output;
 use crate::signal::Stop;
 
-/// What the topic is called that is made for it, and deleted.
+/// The name of the temporary topic that a run creates and deletes.
 const TOPIC: &str = "headwater-perf";
-/// How long a poll waits.
+/// The poll timeout.
 const WAIT: Duration = Duration::from_millis(250);
 
 #[derive(Args)]
@@ -33,27 +33,31 @@ pub(crate) struct Perf {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Sends records to a topic that is made for it, one call after the other
+    /// Measure sequential sends to a temporary topic
+    ///
+    /// Without --dir or --broker, uses a temporary data directory inside the current directory.
     Produce(Load),
-    /// Reads records that were sent before, one poll after the other
+    /// Fill a temporary topic, then measure reading it back
+    ///
+    /// Without --dir or --broker, uses a temporary data directory inside the current directory.
     Consume(Load),
-    /// Passes numbers between threads through a memory topic
+    /// Measure passing integers between threads through a memory topic
     Ring(ring::Ring),
 }
 
-/// What is sent or read. Without --dir and --broker it is in a directory of its own below this one, which is removed.
+/// The workload of `perf produce` and `perf consume`.
 #[derive(Args)]
 struct Load {
-    /// How many records
+    /// Number of records
     #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1..))]
     records: u64,
-    /// How long their values are, in bytes
+    /// Size of each record value, in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 100)]
     size: usize,
-    /// How many are sent in one call
+    /// Number of records per send call
     #[arg(long, value_name = "RECORDS", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     batch: u64,
-    /// How many partitions they go to
+    /// Number of partitions of the temporary topic
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     partitions: PartitionId,
     #[command(flatten)]
@@ -64,10 +68,10 @@ struct Load {
     target: Target,
 }
 
-/// A picture of the figures.
+/// The `--plot` option.
 #[derive(Args)]
 struct Plot {
-    /// Draws throughput over time and latency by percentile: an .svg or .png
+    /// Plot throughput over time and latency by percentile to this .svg or .png file
     #[arg(long = "plot", value_name = "FILE", value_parser = plot::picture)]
     file: Option<PathBuf>,
 }
@@ -87,12 +91,12 @@ pub(crate) fn perf(options: &Perf, output: &mut Output) -> Result<(), Failure> {
     }
 }
 
-/// A directory that goes when this does.
+/// A temporary directory that is removed on drop.
 struct Own(PathBuf);
 
 impl Drop for Own {
     fn drop(&mut self) {
-        // What cannot be removed stays, and has a name that tells what it is.
+        // Ignore errors: a leftover directory is recognizable by its name.
         let _ = remove_dir_all(&self.0);
     }
 }
@@ -109,7 +113,7 @@ impl Load {
         store.create(&topic, Some(self.partitions), &[])?;
         let sent = self.send(&mut *store, &topic, &mut stop);
         let measured = if reads { sent.and_then(|_| self.read(&mut *store, &topic, &mut stop)) } else { sent };
-        // Also where it failed: the next run makes it anew.
+        // Delete the topic even after a failure, because the next run has to create it again.
         store.delete(&topic)?;
         self.plot.tell(&measured?, output)?;
         store.close()?;

@@ -1,4 +1,4 @@
-//! A run's figures as a picture: throughput over time, and latency by percentile.
+//! Plots the results of a `perf` run: throughput over time, and latency by percentile.
 
 use std::fs::{File, write};
 use std::io;
@@ -14,29 +14,29 @@ use plotters::style::{Color, FontStyle, register_font};
 use crate::commands::perf::meter::{Report, lasting, short};
 use crate::exit::{Exit, Failure};
 
-/// Letters for pictures that have no fonts of the reader's. See `font/LICENSE.txt`.
+/// The embedded font, so that rendering needs no system fonts. See `font/LICENSE.txt`.
 const FONT: &[u8] = include_bytes!("font/plot.ttf");
 const FONT_NAME: &str = "sans-serif";
 
 const SIZE: (u32, u32) = (1000, 760);
 const LINE: RGBColor = RGBColor(0, 94, 162);
 const GRID: RGBColor = RGBColor(225, 228, 232);
-/// Points of the curve of latencies.
+/// The number of points on the latency curve.
 const POINTS: u32 = 200;
 
-/// Reads a file's name that says what picture it is to be.
+/// Parses the `--plot` path, which must end in `.svg` or `.png`.
 pub(super) fn picture(name: &str) -> Result<PathBuf, String> {
     match Path::new(name).extension().and_then(|extension| extension.to_str()) {
         Some("svg" | "png") => Ok(name.into()),
-        _ => Err("a picture ends in .svg or .png".into()),
+        _ => Err("the plot file name must end in .svg or .png".into()),
     }
 }
 
-/// Draws a report into a file.
+/// Plots `report` to `file`, as SVG or PNG according to its extension.
 pub(super) fn draw(report: &Report, file: &Path) -> Result<(), Failure> {
-    let wrong = |what: &dyn std::fmt::Display| Failure::new(Exit::Failed, "plot", format!("nothing was drawn: {what}"));
+    let wrong = |what: &dyn std::fmt::Display| Failure::new(Exit::Failed, "plot", format!("cannot draw the plot: {what}"));
     let failed = |error: io::Error| Failure::file(file.display(), &error);
-    register_font(FONT_NAME, FontStyle::Normal, FONT).map_err(|_| wrong(&"the letters are no font"))?;
+    register_font(FONT_NAME, FontStyle::Normal, FONT).map_err(|_| wrong(&"the embedded font is invalid"))?;
     if file.extension().is_some_and(|extension| extension == "svg") {
         let mut svg = String::new();
         chart(&SVGBackend::with_string(&mut svg, SIZE).into_drawing_area(), report).map_err(|error| wrong(&error))?;
@@ -88,14 +88,14 @@ fn throughput<B: DrawingBackend>(area: &DrawingArea<B, Shift>, report: &Report) 
     Ok(())
 }
 
-/// Percentiles are spread so that each further nine has as much room as the one before.
+/// Draws latency by percentile on a logarithmic axis, so that 90 %, 99 % and 99.9 % are evenly spaced.
 fn latency<B: DrawingBackend>(area: &DrawingArea<B, Shift>, report: &Report) -> Drawn<B> {
     let latencies = &report.latencies;
     let end = (latencies.len() as f64).clamp(100.0, 1e6);
     let micros = |one_in: f64| latencies.value_at_quantile(1.0 - 1.0 / one_in) as f64 / 1e3;
     let points: Vec<_> = (0..=POINTS).map(|at| end.powf(f64::from(at) / f64::from(POINTS))).collect();
     let (lowest, highest) = (micros(1.0).max(0.1), micros(end).max(1.0));
-    // Whole decades: their lines are the ones that have names.
+    // Round the range out to powers of ten, because only those grid lines get labels.
     let decades = 10f64.powf(lowest.log10().floor())..10f64.powf(highest.log10().ceil());
     let mut chart = ChartBuilder::on(area)
         .caption("latency by percentile", (FONT_NAME, 20))
@@ -119,7 +119,7 @@ fn latency<B: DrawingBackend>(area: &DrawingArea<B, Shift>, report: &Report) -> 
     Ok(())
 }
 
-/// A figure at an axis: without zeros behind the point.
+/// Removes trailing zeros after the decimal point from an axis label.
 fn label(figure: &str) -> String {
     let (number, unit) = figure.split_once(' ').unwrap_or((figure, ""));
     let number = if number.contains('.') { number.trim_end_matches('0').trim_end_matches('.') } else { number };

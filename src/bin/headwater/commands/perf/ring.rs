@@ -1,4 +1,4 @@
-//! `headwater perf ring`: numbers between threads, through a memory topic.
+//! `headwater perf ring`: measures passing integers between threads through a memory topic.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -11,21 +11,21 @@ use crate::commands::perf::meter::Meter;
 use crate::exit::Failure;
 use crate::output::Output;
 
-/// One value in so many carries the time at which it was sent; the others are 0.
+/// The latency sampling interval: one value in this many carries its send time, and the others are 0.
 const TIMED: u64 = 64;
 
 #[derive(Args)]
 pub(crate) struct Ring {
-    /// How many values each producer sends
+    /// Number of values that each producer sends
     #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     records: u64,
-    /// How many values the ring holds. At full speed a value waits behind that many
+    /// Number of slots in the ring. At full speed, latency includes waiting behind this many values
     #[arg(long, default_value_t = 1024)]
     capacity: usize,
-    /// Threads that send
+    /// Number of producer threads
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     producers: u64,
-    /// Threads that receive, each of them every value
+    /// Number of consumer threads. Each receives every value
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     consumers: u64,
     #[command(flatten)]
@@ -46,11 +46,11 @@ impl Ring {
                 producers.into_iter().map(|producer| scope.spawn(move || send(producer, started, self.records)));
             let sending: Vec<_> = sending.collect();
             for thread in sending {
-                thread.join().expect("it does not panic")?;
+                thread.join().expect("a producer thread panicked")?;
             }
             let mut meter = Meter::since(started);
             for thread in receiving {
-                meter.add(&thread.join().expect("it does not panic")?);
+                meter.add(&thread.join().expect("a consumer thread panicked")?);
             }
             Ok::<_, Error>(meter)
         })?;

@@ -1,4 +1,4 @@
-//! What whoever runs `headwater serve` should know, at the moment when it happens.
+//! Prints the broker's alerts to stdout as they occur during `headwater serve`.
 
 use std::io::Write;
 use std::thread;
@@ -15,17 +15,18 @@ use crate::exit::{Exit, Failure, harmless};
 use crate::output::Output;
 
 #[derive(Args)]
-#[command(next_help_heading = "Options for alerts")]
+#[command(next_help_heading = "Alert options")]
 pub(crate) struct Alerts {
-    /// Tells when a group has more records than that to do, and when it has caught up
+    /// Print an alert when a consumer group's lag exceeds this many records, and another when it has caught up
+    /// [default: off]
     #[arg(long, value_name = "RECORDS")]
     alert_lag: Option<u64>,
-    /// Tells when the oldest record that a group has to do is older than that, such as 15m
+    /// Print an alert when a consumer group's oldest unread record is older than this, such as 15m [default: off]
     #[arg(long, value_name = "TIME", value_parser = span)]
     alert_age: Option<Duration>,
 }
 
-/// An alert, with what of it there is.
+/// An alert as a JSON object. Fields that do not apply to the alert's kind are omitted.
 #[derive(Serialize, Default)]
 struct Told {
     alert: &'static str,
@@ -79,23 +80,23 @@ impl From<Alert> for Told {
 
 impl From<Lagged> for Told {
     fn from(lagged: Lagged) -> Self {
-        Self { message: format!("{} others, which came too fast", lagged.missed), ..Self::new("missed") }
+        Self { message: format!("{} alerts were dropped because they arrived faster than they could be printed", lagged.missed), ..Self::new("missed") }
     }
 }
 
 impl Alerts {
-    /// Writes each alert as a line until the broker closes.
+    /// Sets the lag thresholds and starts a thread that prints each alert as a line until the broker closes.
     pub(crate) fn follow(&self, broker: &Broker, is_json: bool) -> Result<(), Failure> {
         let alerts = broker.alerts()?;
         let mut limit = GroupLimit::none();
         (limit.lag, limit.unread_age) = (self.alert_lag, self.alert_age);
         broker.alert_beyond(limit)?;
         let tell = move || {
-            // Where nobody reads what is said, there is nobody to be told.
+            // If stdout is closed, stop printing alerts; the broker keeps running.
             let _ = tell(alerts, &mut Output::new(is_json));
         };
         let started = thread::Builder::new().name("alerts".into()).spawn(tell);
-        started.map(drop).map_err(|error| Failure::new(Exit::Failed, "io", format!("alerts have no thread: {error}")))
+        started.map(drop).map_err(|error| Failure::new(Exit::Failed, "io", format!("cannot start the thread that prints alerts: {error}")))
     }
 }
 

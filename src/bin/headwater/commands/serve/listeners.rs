@@ -1,4 +1,4 @@
-//! The ports that `headwater serve` opens for clients: where, and how they are secured.
+//! The listeners of `headwater serve`: their addresses, TLS and SASL.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -10,51 +10,51 @@ use headwater::{Broker, Error, MetricsPort, Port, PortBuilder, Sasl};
 use crate::exit::{Failure, note};
 
 #[derive(Args)]
-#[command(next_help_heading = "Options for listeners")]
+#[command(next_help_heading = "Listener options")]
 pub(crate) struct Listeners {
-    /// Where to listen; may be given several times. Each listener has TLS and logins where these are set up, or what
-    /// Kafka's PLAINTEXT://, SSL://, SASL_PLAINTEXT:// or SASL_SSL:// before the address says
+    /// Address to listen on for Kafka clients; can be repeated. A listener uses TLS and SASL if they are configured,
+    /// unless the address starts with `PLAINTEXT://`, `SSL://`, `SASL_PLAINTEXT://` or `SASL_SSL://`
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:9092", value_parser = listener)]
     listen: Vec<Listener>,
-    /// What clients are told to connect to, where that is another address than the one they came by: one for all
-    /// listeners, or one for each in their order
+    /// Address that clients are told to connect to. Give it once for all listeners, or once per --listen in the same
+    /// order [default: the address that the client connected to]
     #[arg(long, value_name = "HOST:PORT", value_parser = host_and_port)]
     advertised: Vec<(String, u16)>,
-    /// The certificate that listeners show, a file in PEM. It is read anew every minute
+    /// TLS certificate of the listeners (PEM). It is reloaded every minute
     #[arg(long, value_name = "FILE", requires = "tls_key")]
     tls_cert: Option<PathBuf>,
-    /// The certificate's private key
+    /// Private key for --tls-cert (PEM)
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
-    /// Lets in only clients with a certificate that this authority has signed, a file in PEM
+    /// Require client certificates signed by this CA (PEM)
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_client_ca: Option<PathBuf>,
-    /// Has clients log in, with the names and passwords of `headwater users`
+    /// Require SASL authentication, with the credentials from `headwater users`
     #[arg(long, value_enum)]
     sasl: Option<Logins>,
-    /// Allows what lets strangers in, or listen: addresses that other machines can reach without both TLS and a proof of
-    /// who one is
+    /// Allow a non-loopback listener without both TLS and authentication, and allow passwords to be sent without TLS
     #[arg(long)]
     allow_insecure: bool,
-    /// Makes topics also for clients that ask for more replicas than the one that there is
+    /// Accept requests to create a topic with more replicas than exist, for tools that always ask for 3
     #[arg(long)]
     any_replication_factor: bool,
-    /// Wait this long for more members before the first rebalance of an empty classic group. Kafka's default is 3000
+    /// Milliseconds to wait for more members before the first rebalance of an empty classic group. Kafka's default is
+    /// 3000
     #[arg(long, value_name = "MS", default_value_t = 0)]
     group_initial_rebalance_delay_ms: u32,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Logins {
-    /// By SCRAM, which does not say the password
+    /// SCRAM only, which never sends the password
     Scram,
-    /// By SCRAM or PLAIN, which does, and needs TLS
+    /// SCRAM and PLAIN. PLAIN sends the password, so it requires TLS
     Plain,
 }
 
 #[derive(Clone)]
 struct Listener {
-    /// `None` has all that is set up.
+    /// The protocol from the address prefix. With `None`, the listener uses TLS and SASL if they are configured.
     protocol: Option<Protocol>,
     address: String,
 }
@@ -74,31 +74,31 @@ fn listener(text: &str) -> Result<Listener, String> {
         "SSL" => (true, false),
         "SASL_PLAINTEXT" => (false, true),
         "SASL_SSL" => (true, true),
-        _ => return Err(format!("{protocol:?} is none of PLAINTEXT, SSL, SASL_PLAINTEXT and SASL_SSL")),
+        _ => return Err(format!("unknown protocol {protocol:?}; use PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL")),
     };
     Ok(Listener { protocol: Some(Protocol { has_tls, has_logins }), address: address.into() })
 }
 
 fn host_and_port(text: &str) -> Result<(String, u16), String> {
-    let (host, port) = text.rsplit_once(':').ok_or("a port is missing, as in broker.example:9092")?;
-    let port = port.parse().map_err(|_| format!("{port:?} is no port"))?;
+    let (host, port) = text.rsplit_once(':').ok_or("the port is missing; use HOST:PORT, such as broker.example:9092")?;
+    let port = port.parse().map_err(|_| format!("invalid port {port:?}; use a number up to 65535"))?;
     Ok((host.trim_start_matches('[').trim_end_matches(']').into(), port))
 }
 
-/// Ports that are open.
+/// The open Kafka listeners and the TLS configuration that they share.
 pub(crate) struct Open {
     pub(crate) ports: Vec<Port>,
     #[cfg(feature = "tls")]
     tls: Option<headwater::Tls>,
-    /// What was wrong with the certificate when it was last looked at.
+    /// The error from the last certificate reload, kept so that the same error is printed only once.
     complaint: Option<String>,
 }
 
 impl Listeners {
-    /// Opens them, and tells of each.
+    /// Opens every `--listen` address and calls `on_listening` with each bound address.
     pub(crate) fn open(&self, broker: &Broker, mut tell: impl FnMut(SocketAddr)) -> Result<Open, Failure> {
         if self.advertised.len() > 1 && self.advertised.len() != self.listen.len() {
-            return Err(Failure::usage("--advertised is given once for all listeners, or once for each --listen"));
+            return Err(Failure::usage("wrong number of --advertised options; pass one in total, or one per --listen"));
         }
         #[cfg(feature = "tls")]
         let mut open = Open { ports: Vec::new(), tls: self.tls()?, complaint: None };
@@ -134,30 +134,30 @@ impl Listeners {
         }
         if asks_for_users && broker.users().list().is_ok_and(|users| users.is_empty()) {
             note(
-                "nobody can log in yet: `headwater users add NAME --dir DIR` adds somebody while no broker has the directory",
+                "SASL is required but no users exist; stop the broker and run `headwater users add NAME --dir DIR`",
             );
         }
         Ok(open)
     }
 
-    /// What is set up, and a listener has that does not say otherwise.
+    /// Returns the protocol of a listener without a prefix: TLS and SASL, each if it is configured.
     fn all(&self) -> Protocol {
         Protocol { has_tls: self.tls_cert.is_some(), has_logins: self.sasl.is_some() }
     }
 
-    /// Opens a port for monitoring, which has neither TLS nor logins.
+    /// Opens the HTTP listener for metrics and health checks, which has neither TLS nor authentication.
     pub(crate) fn monitoring(&self, broker: &Broker, address: &str) -> Result<MetricsPort, Failure> {
         self.for_pages(broker, address).observe(address).map_err(|error| match error {
             Error::InvalidConfig { setting: "listeners", .. } => Failure::usage(format!(
-                "whoever reaches {address} would read the names of topics and groups: observe at an address of this machine, \
-                 or say --allow-insecure"
+                "--observe {address} would expose topic and group names to other machines without authentication; \
+                 use a loopback address, or pass --allow-insecure"
             )),
             error => error.into(),
         })
     }
 
-    /// Opens a port for the live page, and says what a browser is to open. It has TLS if that is set up, and logins if any
-    /// listener has them.
+    /// Opens the web UI listener and returns it with its URL. It uses TLS if a certificate is configured, and requires
+    /// a login if any Kafka listener does.
     pub(crate) fn page(&self, broker: &Broker, open: &Open, address: &str) -> Result<(String, MetricsPort), Failure> {
         let mut port = self.for_pages(broker, address);
         let Protocol { has_tls, has_logins } = self.all();
@@ -169,8 +169,8 @@ impl Listeners {
         }
         let port = port.dashboard(address).map_err(|error| match error {
             Error::InvalidConfig { setting: "sasl.enabled.mechanisms", .. } => Failure::usage(format!(
-                "browsers say passwords as they are, and whoever listens at {address} would read them: say --tls-cert and \
-                 --tls-key; --allow-insecure does without"
+                "browsers would send passwords unencrypted to the web UI at {address}; pass --tls-cert and --tls-key, \
+                 or --allow-insecure"
             )),
             error => insecure(address, error),
         })?;
@@ -178,10 +178,11 @@ impl Listeners {
         Ok((format!("{protocol}://{}/", self.reached(port.addr())), port))
     }
 
-    /// A port that is asked by the name that its address has, or else by the one that clients are told.
+    /// Returns a builder for an HTTP listener that accepts the host name in `address` as its `Host` header, or else the
+    /// first `--advertised` host.
     fn for_pages(&self, broker: &Broker, address: &str) -> PortBuilder {
         let port = if self.allow_insecure { broker.port().allow_insecure() } else { broker.port() };
-        // By the others it is always asked for.
+        // IP addresses and `localhost` are always accepted as the `Host` header.
         let is_name = |host: &str| !host.starts_with('[') && host != "localhost" && host.parse::<IpAddr>().is_err();
         let named = address.rsplit_once(':').filter(|(host, _)| is_name(host));
         match (named, self.advertised.first()) {
@@ -191,7 +192,8 @@ impl Listeners {
         }
     }
 
-    /// What leads to a port that listens there: where that is everywhere, the name that clients are told, or this machine.
+    /// Returns the `HOST:PORT` to print for a listener bound to `address`. A wildcard address is replaced by the first
+    /// `--advertised` host, or by `localhost`.
     pub(crate) fn reached(&self, address: SocketAddr) -> String {
         if !address.ip().is_unspecified() {
             return address.to_string();
@@ -206,7 +208,8 @@ impl Listeners {
     #[cfg(feature = "tls")]
     fn tls(&self) -> Result<Option<headwater::Tls>, Failure> {
         let (Some(certificate), Some(key)) = (&self.tls_cert, &self.tls_key) else { return Ok(None) };
-        // Where clients need no certificate nobody's is looked at, and the own one stands where authorities would.
+        // `Tls::pem` needs a CA file. Without `--tls-client-ca` no client certificate is verified, so the server's own
+        // certificate serves as a placeholder.
         let authorities = self.tls_client_ca.as_ref().unwrap_or(certificate);
         Ok(Some(headwater::Tls::pem(certificate, key, authorities)?))
     }
@@ -226,29 +229,29 @@ impl Listeners {
 }
 
 impl Open {
-    /// Takes up a certificate that was renewed, and complains once of one that is of no use: the old one stays.
+    /// Reloads the TLS certificate. If that fails, keeps the old certificate and prints the error once.
     pub(crate) fn renew(&mut self) {
         #[cfg(feature = "tls")]
         let complaint = self.tls.as_ref().and_then(|tls| tls.reload().err()).map(|error| error.to_string());
         #[cfg(not(feature = "tls"))]
         let complaint = None;
         if let Some(words) = complaint.as_ref().filter(|words| self.complaint.as_ref() != Some(*words)) {
-            note(format_args!("the certificate that was loaded stays in use: {words}"));
+            note(format_args!("cannot reload the TLS certificate, so the previous one stays in use: {words}"));
         }
         self.complaint = complaint;
     }
 }
 
-/// Says in the program's words why an address or a login is not secure enough.
+/// Rewrites the library's errors about insecure listeners in terms of command-line options.
 fn insecure(address: &str, error: Error) -> Failure {
     match error {
         Error::InvalidConfig { setting: "listeners", .. } => Failure::usage(format!(
-            "{address} can be reached from other machines, and does not both encrypt and know who comes: --tls-cert and \
-             --tls-key with --sasl scram do; --allow-insecure does without"
+            "{address} is reachable from other machines, so it needs both TLS and authentication; pass --tls-cert, \
+             --tls-key and --sasl scram, or --allow-insecure"
         )),
         Error::InvalidConfig { setting: "sasl.enabled.mechanisms", .. } => Failure::usage(format!(
-            "whoever listens at {address} would read the passwords of --sasl plain: say --tls-cert and --tls-key, or --sasl \
-             scram; --allow-insecure does without"
+            "--sasl plain would send passwords unencrypted to {address}; pass --tls-cert and --tls-key, use \
+             --sasl scram, or pass --allow-insecure"
         )),
         error => error.into(),
     }

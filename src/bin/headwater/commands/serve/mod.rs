@@ -1,4 +1,4 @@
-//! The broker as a daemon: `headwater serve --dir DIR`, alone or as a node of a cluster.
+//! `headwater serve`: runs the broker as a daemon, standalone or as a cluster node.
 
 pub(crate) mod listeners;
 pub(crate) mod alerts;
@@ -22,16 +22,16 @@ use crate::exit::{Failure, note};
 use crate::output::Output;
 use crate::signal::Stop;
 
-/// How often certificates are read anew.
+/// The interval between reloads of the listeners' TLS certificate.
 const RENEWAL: Duration = Duration::from_secs(60);
-/// How often a node of a cluster is asked whether it takes part.
+/// The interval at which a cluster node's status is checked for a failure to report.
 const ROUND: Duration = Duration::from_secs(1);
 
 const EXAMPLES: &str = "\
 Examples:
-  headwater serve --dir data                                  # for this machine, whoever comes
+  headwater serve --dir data                                  # local clients only, no authentication
 
-  headwater users add admin --dir data                        # for others: with TLS, logins and ACLs
+  headwater users add admin --dir data                        # remote clients, with TLS, SASL and ACLs
   headwater serve --dir data --listen 0.0.0.0:9093 --tls-cert broker.pem --tls-key broker.key \\
       --sasl scram --super-user admin --deny-by-default
   headwater acls add --allow billing --operation read --topic orders --group billing \\
@@ -40,36 +40,36 @@ Examples:
 #[derive(Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(crate) struct Serve {
-    /// The data directory; it is made if it is not there.
+    /// Data directory. It is created if it does not exist
     #[arg(long)]
     dir: PathBuf,
-    /// A topic that a client asks for and that is not there is made, with so many partitions.
+    /// Number of partitions for a topic that is created automatically when a client first requests it
     #[arg(long, value_name = "PARTITIONS", default_value_t = 1)]
     create_topics: u32,
-    /// Makes topics only for clients that say so, with CreateTopics.
+    /// Do not create topics automatically. Clients can still create them explicitly
     #[arg(long, conflicts_with = "create_topics")]
     no_create_topics: bool,
-    /// Where monitoring reaches it: /metrics for Prometheus, /health and /ready.
+    /// Serve Prometheus metrics (/metrics) and health checks (/health, /ready) over HTTP on this address
     #[arg(long, value_name = "ADDR")]
     observe: Option<String>,
-    /// Where to show a live page for browsers, such as 127.0.0.1:8080. It has TLS and logins where listeners have.
+    /// Serve the web UI on this address, such as 127.0.0.1:8080. It uses TLS and requires a login if the listeners do
     #[arg(long, value_name = "ADDR")]
     ui: Option<String>,
-    /// Who may do everything, whatever the ACLs say; may be given several times.
+    /// Principal that bypasses all ACLs; can be repeated
     #[arg(long = "super-user", value_name = "NAME", value_parser = principal)]
     super_users: Vec<Principal>,
-    /// Denies what no ACL allows also while there is none yet.
+    /// Deny operations that no ACL allows, even before the first ACL is added
     #[arg(long)]
     deny_by_default: bool,
-    /// How many seconds stopping may take: for requests under way, and for what is to be written.
+    /// Time allowed at shutdown for finishing requests in flight and flushing data
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     stop_within: u64,
-    /// What the files of all topics together may take: bytes, also with K, M or G. Old records of topics that have some
-    /// retention go when it is nearly spent; when nothing more may go, producers are refused [default: what the disk has]
+    /// Limit on the total size of all topics, in bytes; accepts K, M or G. Near the limit, old records are deleted from
+    /// topics that have a retention limit. If none can be deleted, writes are rejected [default: no limit]
     #[arg(long, value_name = "BYTES", value_parser = amount)]
     disk_budget: Option<u64>,
-    /// What requests of all clients together may take of the memory: bytes, also with K, M or G; 16M at least. Who finds no
-    /// room waits
+    /// Limit on the memory for all client requests in flight, in bytes; accepts K, M or G, at least 16M. Requests wait
+    /// while the limit is reached
     #[arg(long, value_name = "BYTES", value_parser = request_memory, default_value = "512M")]
     request_memory: u64,
     #[command(flatten)]
@@ -82,33 +82,33 @@ pub(crate) struct Serve {
     node: Node,
 }
 
-/// Said once clients can connect.
+/// The output line printed once a Kafka listener accepts connections.
 #[derive(Serialize)]
 struct Listening {
     listening: SocketAddr,
 }
 
-/// Said once monitoring can.
+/// The output line printed once the metrics listener accepts connections.
 #[derive(Serialize)]
 struct Observed {
     observed: SocketAddr,
 }
 
-/// Said once browsers can connect.
+/// The output line printed once the web UI accepts connections.
 #[derive(Serialize)]
 struct Showing<'a> {
     page: &'a str,
 }
 
-/// Serves until it is told to stop.
-/// With less, the batches of usual clients would find no room, and be sent again and again.
+/// Parses `--request-memory`. Below 16 MiB, batches of typical clients would not fit and would be retried forever.
 fn request_memory(text: &str) -> Result<u64, String> {
     const LEAST: u64 = 16 << 20;
-    amount(text).and_then(|bytes| if bytes < LEAST { Err("16M is the least".into()) } else { Ok(bytes) })
+    amount(text).and_then(|bytes| if bytes < LEAST { Err("the minimum is 16M".into()) } else { Ok(bytes) })
 }
 
+/// Runs the broker until a termination signal arrives, then shuts it down gracefully.
 pub(crate) fn serve(options: &Serve, output: &mut Output) -> Result<(), Failure> {
-    // First of all: who is told to stop while it opens does stop.
+    // Install the handler first, so that a signal during startup also leads to a graceful shutdown.
     let mut stop = Stop::listen()?;
 
     let mut builder = options.storage.builder(&options.dir);
@@ -127,7 +127,7 @@ pub(crate) fn serve(options: &Serve, output: &mut Output) -> Result<(), Failure>
     }
     let broker = options.node.open(builder)?;
     options.alerts.follow(&broker, output.is_json())?;
-    // Where nobody reads what is said, there may be clients all the same.
+    // Ignore write errors: a closed stdout must not stop the broker from serving clients.
     let mut listeners = options.listeners.open(&broker, |listening| {
         let _ = output.say(&Listening { listening }, format_args!("listening {listening}"));
         let _ = output.flush();
@@ -154,7 +154,7 @@ pub(crate) fn serve(options: &Serve, output: &mut Output) -> Result<(), Failure>
     };
     tell_systemd("READY=1");
 
-    // Told a second time, it ends at once: what was acked is safe.
+    // A second signal exits immediately, which loses no acknowledged records.
     let round = if broker.cluster().is_ok() { ROUND } else { RENEWAL };
     let (mut renewed, mut told) = (Instant::now(), None);
     while !stop.wait(round) {
@@ -164,7 +164,7 @@ pub(crate) fn serve(options: &Serve, output: &mut Output) -> Result<(), Failure>
         }
         let failure = broker.cluster().ok().and_then(|cluster| cluster.status().failure);
         if let Some(failure) = failure.as_ref().filter(|_| failure != told) {
-            note(format_args!("this node takes no part in the cluster: {failure}"));
+            note(format_args!("this node is not participating in the cluster: {failure}"));
         }
         told = failure;
     }
@@ -172,17 +172,17 @@ pub(crate) fn serve(options: &Serve, output: &mut Output) -> Result<(), Failure>
     drop(page);
     let (since, within) = (Instant::now(), Duration::from_secs(options.stop_within));
     for port in listeners.ports {
-        // Who is cut off asks again. What counts is what the broker says.
+        // Clients retry requests that are cut off, so only the result of closing the broker is reported.
         let _ = port.close((within / 2).saturating_sub(since.elapsed()));
     }
     Ok(broker.close(within.saturating_sub(since.elapsed()))?)
 }
 
-/// Says how far the daemon is, if systemd wants to know.
+/// Sends `state` to systemd (`sd_notify`) if `NOTIFY_SOCKET` is set.
 #[cfg(unix)]
 fn tell_systemd(state: &str) {
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else { return };
-    // A service that cannot say so is started all the same; systemd will complain.
+    // Keep running if the notification fails; systemd reports the missing notification itself.
     let _ = std::os::unix::net::UnixDatagram::unbound().and_then(|socket| socket.send_to(state.as_bytes(), path));
 }
 
