@@ -1,4 +1,4 @@
-//! All groups, and one with its members and how far it is in each partition.
+//! The API endpoints for consumer groups: the list of groups, and one group's members and lag per partition.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,14 +15,14 @@ use crate::dashboard::Dashboard;
 use crate::dashboard::query::{Question, page, refused};
 use crate::monitoring::{GroupPartition, GroupSnapshot};
 
-/// Members of one group that are shown.
+/// The maximum number of members listed for one group.
 const MEMBERS_MAX: usize = 200;
-/// Topics and partitions that are named beside a group or member.
+/// The maximum number of topics listed per group, and of partitions listed per member.
 const NAMED_MAX: usize = 5;
 
 #[derive(Serialize)]
 pub(super) struct Groups {
-    /// Groups that fit what was asked for.
+    /// The number of groups that match the filter, before paging.
     matching: usize,
     groups: Vec<Row>,
 }
@@ -32,11 +32,11 @@ struct Row {
     name: String,
     state: GroupState,
     members: usize,
-    /// The first of its topics, and how many there are.
+    /// The first few of the group's topics; `topic_count` is the total.
     topics: Vec<TopicName>,
     topic_count: usize,
     lag: u64,
-    /// Seconds.
+    /// The age of the oldest unread record, in seconds.
     oldest_unread_age: Option<f64>,
 }
 
@@ -72,7 +72,7 @@ pub(super) struct Group {
 struct Member {
     id: String,
     instance: Option<String>,
-    /// Seconds since it polled; `None` for one that is away.
+    /// The seconds since the member last polled, or `None` for a static member that is disconnected.
     idle: Option<f64>,
     partition_count: usize,
     partitions: Vec<String>,
@@ -94,12 +94,12 @@ impl Member {
 struct Partition {
     #[serde(flatten)]
     place: GroupPartition,
-    /// Who reads it.
+    /// The ID of the member that the partition is assigned to.
     member: Option<String>,
 }
 
 impl Dashboard {
-    /// A page of the table of groups.
+    /// Returns one page of the filtered and sorted list of groups.
     pub(super) fn groups(&self, broker: &Broker, question: &Question<'_>) -> Result<Groups> {
         let (snapshot, fits) = (self.watch.snapshot(broker)?, question.finds());
         let mut groups: Vec<&GroupSnapshot> = snapshot.groups.iter().filter(|group| fits(&group.group)).collect();
@@ -108,13 +108,13 @@ impl Dashboard {
             "lag" => groups.sort_by_cached_key(|group| Reverse(group.lag())),
             "age" => groups.sort_by_cached_key(|group| Reverse(group.oldest_unread_age())),
             "members" => groups.sort_by_key(|group| Reverse(group.members.len())),
-            other => return Err(refused("sort", other, "name, members, lag and age are columns")),
+            other => return Err(refused("sort", other, "the sortable columns are name, members, lag and age")),
         }
         let matching = groups.len();
         Ok(Groups { matching, groups: page(groups, question.rows()?).into_iter().map(Row::new).collect() })
     }
 
-    /// One group, with a page of its partitions, those first in which it is furthest behind.
+    /// Returns one group with a page of its partitions, highest lag first.
     pub(super) fn group(&self, broker: &Broker, question: &Question<'_>) -> Result<Group> {
         let (snapshot, name) = (self.watch.snapshot(broker)?, question.required("name")?);
         let unknown = || Error::UnknownGroup { group: name.into() };

@@ -1,4 +1,4 @@
-//! Rates over the last minutes, by topic: what is appended and what is read.
+//! Append and read rates of each topic over the last three minutes.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
@@ -8,14 +8,14 @@ use serde::Serialize;
 use crate::common::types::TopicName;
 use crate::platform::counter::PartitionMetrics;
 
-/// How often everything is looked at.
+/// The sampling interval.
 pub(super) const STEP: Duration = Duration::from_secs(2);
-/// So many rates are kept: three minutes.
+/// The number of samples kept, which covers three minutes.
 const KEPT: usize = 90;
-/// What is said to be the rate now is that of so many of the last.
+/// The number of latest samples that are averaged to get the current rate.
 const NOW: usize = 3;
 
-/// What has gone through a topic since its partitions were opened.
+/// The cumulative record and byte counters of a topic since its partitions were opened.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Flow {
     pub(super) records_in: u64,
@@ -31,7 +31,7 @@ impl Flow {
     }
 }
 
-/// By the second. Whole tenths, so that they are short in JSON.
+/// One sample of per-second rates, rounded to one decimal place to keep the JSON short.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
 struct Rates {
     records_in: f32,
@@ -39,28 +39,28 @@ struct Rates {
     bytes_out: f32,
 }
 
-/// All topics that are open, and all of them together.
+/// The rate history of each open topic, and of their total.
 #[derive(Default, Debug)]
 pub(super) struct History {
     last: Option<Duration>,
-    /// Rates that there could be.
+    /// The number of intervals sampled so far, up to the number of samples kept.
     looks: usize,
     all: Series,
     topics: HashMap<TopicName, Series>,
 }
 
-/// One topic.
+/// The rate history of one topic, or of the total.
 #[derive(Default, Debug)]
 struct Series {
     flow: Flow,
-    /// Up to now, as far back as there was anything; of a topic where nothing happens there is none.
+    /// The samples, oldest first. Leading zero samples are dropped, so an idle topic stores none.
     rates: VecDeque<Rates>,
 }
 
-/// Rates over the last minutes, the last one now. Where there are fewer than looks there was nothing before.
+/// A rate history as the API returns it, oldest sample first. Leading zero samples are omitted.
 #[derive(Serialize, Default, Debug)]
 pub(super) struct Told {
-    /// Records appended a second, now.
+    /// The current number of records appended per second.
     records_in_now: f32,
     bytes_in_now: f32,
     bytes_out_now: f32,
@@ -70,11 +70,11 @@ pub(super) struct Told {
 }
 
 impl History {
-    /// Notes what has gone through by now, at an uptime.
+    /// Adds one sample per topic from the cumulative counters in `flows`. `now` is the broker's uptime.
     pub(super) fn look(&mut self, now: Duration, flows: HashMap<TopicName, Flow>) {
         let elapsed = self.last.map(|last| now.saturating_sub(last));
         if elapsed.is_some_and(|elapsed| elapsed.is_zero()) {
-            // A clock that stands still: there are no rates.
+            // No time has passed, for example with a manual clock, so no rate can be computed.
             return;
         }
         self.last = Some(now);
@@ -86,7 +86,7 @@ impl History {
             let series = self.topics.entry(name);
             let is_known = matches!(series, std::collections::hash_map::Entry::Occupied(_));
             let series = series.or_default();
-            // What was there when the topic was first looked at has not come just now.
+            // The first sample of a topic only sets the baseline, because its counters cover an unknown period.
             let rates = elapsed.filter(|_| is_known).map_or_else(Rates::default, |elapsed| series.rates(flow, elapsed));
             series.flow = flow;
             series.push(rates);
@@ -97,7 +97,7 @@ impl History {
         self.all.push(sum);
     }
 
-    /// How many rates there could be.
+    /// Returns the number of intervals that the history covers.
     pub(super) fn looks(&self) -> usize {
         self.looks
     }
@@ -106,9 +106,9 @@ impl History {
         self.all.tell()
     }
 
-    /// Bytes a second that are appended and read now.
+    /// Returns the current append rate and read rate of a topic, in bytes per second.
     pub(super) fn busy(&self, name: &TopicName) -> (u64, u64) {
-        // No rate is negative, and none that large.
+        // Rates are never negative and fit in a `u64`.
         self.topics.get(name).map(Series::tell).map_or((0, 0), |it| (it.bytes_in_now as u64, it.bytes_out_now as u64))
     }
 
@@ -120,7 +120,7 @@ impl History {
 impl Series {
     fn rates(&self, flow: Flow, elapsed: Duration) -> Rates {
         let rate = |now: u64, before: u64| {
-            // Deleted and made anew it counts from 0.
+            // The counters restart from 0 if the topic was deleted and created again.
             let passed = now.checked_sub(before).unwrap_or(now);
             ((passed as f64 / elapsed.as_secs_f64() * 10.0).round() / 10.0) as f32
         };
@@ -167,20 +167,20 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_is_what_has_come_since_the_last_look() {
+    fn rate_is_counter_increase_since_last_sample() {
         let (mut history, name) = (History::default(), TopicName::new("t").expect("a name"));
         let mut look = |second: u64, records: u64| {
             history.look(Duration::from_secs(second), flows(records));
             (history.topic(&name).records_in, history.looks())
         };
-        assert_eq!(look(0, 1000), (vec![], 0), "nobody knows when they came");
+        assert_eq!(look(0, 1000), (vec![], 0), "the first sample only sets the baseline");
         assert_eq!(look(2, 1000), (vec![], 1));
         assert_eq!(look(4, 1030), (vec![15.0], 2));
         assert_eq!(look(4, 1030), (vec![15.0], 2), "no time has passed");
-        assert_eq!(look(8, 2), (vec![15.0, 0.5], 3), "it was made anew");
+        assert_eq!(look(8, 2), (vec![15.0, 0.5], 3), "the topic was created again");
         for second in 9..9 + KEPT as u64 {
             look(second, 2);
         }
-        assert_eq!(look(200, 2), (vec![], KEPT), "what was is forgotten");
+        assert_eq!(look(200, 2), (vec![], KEPT), "old samples have expired");
     }
 }

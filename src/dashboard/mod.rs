@@ -1,10 +1,9 @@
-//! The live page: how a broker stands and what lies in its topics, for a person with a browser. With the feature
-//! `dashboard`.
+//! The read-only web UI, which shows a broker's status and the records in its topics. Requires the `dashboard` feature.
 //!
-//! What a browser loads lies in `page/` and is served as it is; it asks for figures again and again, and gets JSON.
-//! - `guard`: which browsers' requests are answered; `question`: what stands behind the question mark.
-//! - `history`: rates over the last minutes; `watch`: that, alerts, and how everything stands, looked at once for all.
-//! - `topics`, `groups`, `records`, `overview`: the answers.
+//! The static files in `page/` are embedded and served unchanged. Their scripts poll the JSON endpoints under `/api/`.
+//! - `origin_check` rejects cross-site requests, and `query` parses query strings.
+//! - `sampler` collects alerts and caches metrics for all requests, and `history` keeps recent rates.
+//! - `topics`, `groups`, `records` and `overview` implement the endpoints.
 
 mod origin_check;
 mod query;
@@ -33,8 +32,8 @@ use crate::net::http::endpoints::Pages;
 use crate::net::http::{Page, Request};
 use crate::server::{MetricsPort, PortBuilder};
 
-/// What every answer says to the browser: to keep nothing, to run nothing that was not served here, to lend it to no
-/// other page. So names and records stay text, whatever they hold.
+/// The security headers of every response. They forbid caching, scripts from other origins, and embedding in other
+/// pages, so that markup in names and records is never executed.
 const HEADERS: &str = "Cache-Control: no-store\r\n\
     Content-Security-Policy: default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'\r\n\
@@ -43,7 +42,7 @@ const HEADERS: &str = "Cache-Control: no-store\r\n\
     Referrer-Policy: no-referrer\r\n\
     X-Frame-Options: DENY\r\n";
 
-/// What a browser loads, by its path.
+/// The static files, as URL path, content type and contents.
 const FILES: [(&str, &str, &str); 7] = [
     ("/", "text/html; charset=utf-8", include_str!("page/index.html")),
     ("/page.css", "text/css; charset=utf-8", include_str!("page/page.css")),
@@ -57,18 +56,18 @@ const FILES: [(&str, &str, &str); 7] = [
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 impl Broker {
-    /// Opens a port for browsers: a page with topics and their records, groups and how far they are behind, rates,
-    /// alerts, and the cluster. It is live, and changes nothing. With the feature `dashboard`; see
+    /// Starts the web UI on `address`. The read-only page shows topics and their records, consumer groups and their
+    /// lag, rates, alerts and the cluster, and refreshes itself. Requires the `dashboard` feature; see
     /// [`docs::operations`](crate::docs::operations).
     ///
-    /// It shows records, so it is refused on addresses that other machines can reach, unless it is
-    /// [set up](PortBuilder::dashboard) with TLS and logins.
+    /// Because the page shows records, this method rejects non-loopback addresses. To serve other machines, configure
+    /// TLS and authentication and call [`ListenerBuilder::dashboard`](crate::ListenerBuilder::dashboard).
     ///
     /// ```
     /// use headwater::Broker;
     /// # fn main() -> headwater::Result<()> {
     /// let broker = Broker::in_memory()?;
-    /// let page = broker.dashboard("127.0.0.1:0")?; // it is open until this is dropped
+    /// let page = broker.dashboard("127.0.0.1:0")?; // serves until `page` is dropped
     /// println!("open http://{}/", page.addr());
     ///
     /// assert_eq!(broker.dashboard("0.0.0.0:0").unwrap_err().kind(), "invalid_config");
@@ -77,27 +76,29 @@ impl Broker {
     /// ```
     ///
     /// # Errors
-    /// As [`listen`](Self::listen).
+    /// The same errors as [`listen`](Self::listen).
     pub fn dashboard(&self, address: impl ToSocketAddrs) -> Result<MetricsPort> {
         self.port().dashboard(address)
     }
 }
 
 impl PortBuilder {
-    /// Opens it for browsers instead: see [`Broker::dashboard`]. With [`sasl`](Self::sasl) the browser asks for name and
-    /// password, whatever mechanisms that names, so it needs [`tls`](Self::tls) as well. Who comes sees what the broker's
-    /// ACLs let them `Describe` and `Read`.
+    /// Starts the web UI on `address` with this builder's settings; see [`Broker::dashboard`].
     ///
-    /// A page elsewhere could have a name of its own lead to this port and read it with its visitor's browser. So without
-    /// TLS only requests to an address, to `localhost` or to the [`advertised`](Self::advertised) host are answered.
+    /// With [`sasl`](Self::sasl), the browser prompts for a user name and password (HTTP Basic authentication),
+    /// whichever mechanisms are configured. The browser sends the password itself, so [`tls`](Self::tls) is required
+    /// too. Each user sees only the resources that the ACLs allow them to `Describe` and `Read`.
+    ///
+    /// To prevent DNS rebinding, a listener without TLS accepts only requests whose `Host` header is an IP address,
+    /// `localhost` or the [`advertised`](Self::advertised) host.
     ///
     /// # Errors
-    /// As [`Broker::listen`].
+    /// The same errors as [`Broker::listen`].
     pub fn dashboard(mut self, address: impl ToSocketAddrs) -> Result<MetricsPort> {
         self.settings.sasl = self.settings.sasl.map(|sasl| sasl.and_plain());
         let pages = Dashboard {
             guard: Guard::new(self.encryption.is_on(), self.settings.advertised.as_ref()),
-            // It holds nothing of the broker.
+            // A weak reference, so that the web UI does not keep the broker alive.
             node: self.broker.cluster().ok().and_then(|cluster| cluster.downgrade()),
             watch: Watch::new(&self.broker)?,
         };
@@ -105,11 +106,11 @@ impl PortBuilder {
     }
 }
 
-/// The page of one port, and what it remembers.
+/// The HTTP handler and state of one web UI listener.
 #[derive(Debug)]
 struct Dashboard {
     guard: Guard,
-    /// `None` where the broker is alone.
+    /// The cluster node, or `None` for a standalone broker.
     node: Option<Weak<Node>>,
     watch: Watch,
 }
@@ -135,7 +136,7 @@ impl Pages for Dashboard {
 }
 
 impl Dashboard {
-    /// Answers a question in the name of the broker's caller.
+    /// Routes an API request. `broker` must be a handle for the authenticated caller, so that ACLs apply.
     fn answer(&self, broker: &Broker, request: &Request) -> Result<Page> {
         let question = Question::new(&request.query);
         match &*request.path {
@@ -147,24 +148,24 @@ impl Dashboard {
             "/api/records" => records::list(broker, &question).map(|it| json(&it)),
             "/api/record" => records::one(broker, &question).map(|it| json(&it)),
             "/api/value" => records::value(broker, &question),
-            _ => Ok(Page::failure(NOT_FOUND, "there is no such page; / is the one for people\n")),
+            _ => Ok(Page::failure(NOT_FOUND, "no such page; the web UI is at /\n")),
         }
     }
 
-    /// The cluster as this node knows it; `None` where the broker is alone.
+    /// Returns this node's view of the cluster, or `None` for a standalone broker.
     fn cluster(&self) -> Option<ClusterStatus> {
         Some(ClusterStatus::of(&*self.node.as_ref()?.upgrade()?))
     }
 }
 
 fn json(answer: &impl Serialize) -> Page {
-    Page::text(JSON, serde_json::to_string(answer).expect("plain data with text for keys"))
+    Page::text(JSON, serde_json::to_string(answer).expect("API responses always serialize to JSON"))
 }
 
 const JSON: &str = "application/json";
 const NOT_FOUND: &str = "404 Not Found";
 
-/// An error, for the page to show.
+/// Converts an error to a JSON response with a matching HTTP status.
 fn refusal(error: &Error) -> Page {
     #[derive(Serialize)]
     struct Refusal {

@@ -1,15 +1,15 @@
-//! Which requests are answered: those that a person's own browser makes for this page, and not for another one.
+//! Protects the web UI against cross-site requests and DNS rebinding.
 //!
-//! A page elsewhere can have the browsers of its visitors ask what it likes, also by a name of its own. It cannot choose
-//! what the browser says of it.
+//! Another site can make a user's browser send requests to this listener, even under that site's own host name. It
+//! cannot forge the `Host`, `Origin` and `Sec-Fetch-*` headers that the browser adds, so those are checked.
 
 use crate::net::http::host_check::Names;
 use crate::net::http::{Page, Request};
 
-/// What a port checks.
+/// The cross-site request check of one listener.
 #[derive(Debug)]
 pub(super) struct Guard {
-    /// `None` with TLS: then a name is proven by its certificate.
+    /// The allowed `Host` header values. `None` with TLS, where the certificate already prevents DNS rebinding.
     names: Option<Names>,
 }
 
@@ -18,22 +18,22 @@ impl Guard {
         Self { names: (!is_encrypted).then(|| Names::new(advertised)) }
     }
 
-    /// Refuses what another page asks for, and what comes by a name that could be another's.
+    /// Rejects cross-site requests, and requests whose `Host` header is missing, repeated or not allowed.
     ///
     /// # Errors
-    /// What to answer.
+    /// The HTTP error response to send.
     pub(super) fn check(&self, request: &Request) -> Result<(), Page> {
         let mut hosts = request.header("host");
         let (Some(host), None) = (hosts.next(), hosts.next()) else {
-            return Err(Page::failure("400 Bad Request", "a request says once to which host it goes\n"));
+            return Err(Page::failure("400 Bad Request", "the request must have exactly one Host header\n"));
         };
         self.names.as_ref().map_or(Ok(()), |names| names.check(request))?;
         let is_same = |origin: &str| origin.split_once("://").is_some_and(|(_, theirs)| theirs == host);
         let is_theirs = |site: &str| !matches!(site, "same-origin" | "none");
-        // Following a link to the page is fine: there is nothing in it.
+        // Allow links from other sites to `/`, which is static and contains no broker data.
         let is_link = request.path == "/" && request.header("sec-fetch-mode").eq(["navigate"]);
         if !request.header("origin").all(is_same) || request.header("sec-fetch-site").any(is_theirs) && !is_link {
-            return Err(Page::failure("403 Forbidden", "another page has asked for this\n"));
+            return Err(Page::failure("403 Forbidden", "cross-site requests are not allowed; open the web UI directly\n"));
         }
         Ok(())
     }
@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_browser_that_shows_this_very_page_is_answered() {
+    fn only_allowed_host_headers_are_accepted() {
         let advertised = ("broker.example".to_string(), 80);
         let (plain, named) = (Guard::new(false, None), Guard::new(false, Some(&advertised)));
         let (tls, api) = (Guard::new(true, None), "/api/topics HTTP/1.1\r\nHost:");
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn what_another_page_asks_for_is_refused_but_a_link_leads_here() {
+    fn cross_site_requests_are_rejected_except_links_to_root() {
         let guard = Guard::new(false, None);
         let ask = |path: &str, more: &str| admits(&guard, &format!("{path} HTTP/1.1\r\nHost: localhost:80\r\n{more}"));
         assert!(ask("/api/topics", "Sec-Fetch-Site: same-origin") && ask("/api/topics", "Sec-Fetch-Site: none"));

@@ -1,4 +1,4 @@
-//! The broker at a glance.
+//! The API endpoint for the overview page: totals, rates, alerts, listeners and cluster status.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,38 +16,38 @@ use crate::dashboard::{Dashboard, sampler};
 use crate::monitoring::{DiskSnapshot, MemoryTopicSnapshot, QueueSnapshot};
 use crate::platform::counter::PortMetrics;
 
-/// Rows of a table that is not the main thing.
+/// The maximum number of clients, queues and memory topics listed in the overview.
 const ROWS_MAX: usize = 50;
 
 #[derive(Serialize)]
 pub(super) struct Overview {
     version: &'static str,
     at: Timestamp,
-    /// What keeps the broker from serving everybody, in sentences.
+    /// A message for each reason why the broker is not ready.
     unready: Vec<String>,
     disk: DiskSnapshot,
-    /// Without the broker's own.
+    /// The number of topics, excluding internal ones.
     topics: usize,
     partitions: u32,
-    /// Topics that nobody has opened since the broker was: they are not in the size.
+    /// The number of topics that have not been opened since the broker started. `size` excludes them.
     closed: usize,
     size: Size,
     groups: usize,
-    /// Groups that are behind, and by how many records all together.
+    /// The number of groups with a lag above zero; `lag` is their total.
     groups_behind: usize,
     lag: u64,
     rates: history::Told,
-    /// How many rates there could be, and the seconds between two.
+    /// The number of intervals that `rates` covers; `step` is the length of one, in seconds.
     looks: usize,
     step: u64,
     alerts: Vec<sampler::Told>,
     ports: Vec<Port>,
-    /// The first of those who are connected there, and how many there are.
+    /// The first of the connected Kafka clients; `client_count` is the total.
     clients: Vec<ClientSnapshot>,
     client_count: usize,
     queues: Vec<QueueSnapshot>,
     memory_topics: Vec<MemoryTopicSnapshot>,
-    /// `None` where the broker is alone.
+    /// The cluster status, or `None` for a standalone broker.
     cluster: Option<Cluster>,
 }
 
@@ -57,7 +57,7 @@ struct Port {
     metrics: PortMetrics,
 }
 
-/// The nodes, as this one knows them.
+/// This node's view of the cluster.
 #[derive(Serialize)]
 struct Cluster {
     id: Option<String>,
@@ -74,7 +74,7 @@ struct Member {
     name: String,
     address: String,
     is_leaving: bool,
-    /// Shards that it leads.
+    /// The number of shards that the node leads.
     leads: usize,
 }
 
@@ -84,7 +84,8 @@ struct Shard {
     term: u64,
     voters: Vec<u64>,
     learners: Vec<u64>,
-    /// By how many decisions each node is behind, as far as this one knows: itself, and all where it leads.
+    /// The replication lag in Raft log entries, by node ID. A follower knows only its own lag; the leader knows that of
+    /// every replica.
     behind: BTreeMap<u64, u64>,
 }
 

@@ -1,7 +1,7 @@
-//! Records of one partition: some from a place on, or before it, and one in full.
+//! The API endpoints for browsing a partition: a page of records, a single record, and a value download.
 //!
-//! What a request may read is bounded, whatever it finds: compaction has left long gaps, a record may be as large as a
-//! segment. What did not fit is asked for next.
+//! Each request reads a bounded number of bytes, even though compaction can leave long gaps and one record can be as
+//! large as a segment. The browser fetches the rest with further requests.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -23,34 +23,34 @@ use crate::dashboard::query::{Question, refused};
 use crate::net::http::Page;
 use crate::platform::time::Deadline;
 
-/// Bytes of batches that one request reads, but for a first batch that is larger.
+/// The maximum number of batch bytes that one request reads. A first batch that is larger is still read.
 const READ_MAX: usize = 16 << 20;
-/// Times that a request looks for records before a place.
+/// The maximum number of reads in one backward search for records.
 const TRIES_MAX: usize = 32;
-/// What is shown of keys, values and headers in a list.
+/// The truncation limits for records in a list.
 const PREVIEW: Cut = Cut { bytes: 1 << 10, headers: 10 };
-/// What is shown of a record alone. The rest can be downloaded.
+/// The truncation limits for a single record. The full value is available as a download.
 const WHOLE: Cut = Cut { bytes: 1 << 20, headers: 1000 };
 
-/// How much of a record is shown.
+/// Limits on how much of a record is included in a response.
 #[derive(Clone, Copy)]
 struct Cut {
-    /// Of each part.
+    /// The maximum number of bytes of the key, the value, and each header name and value.
     bytes: usize,
     headers: usize,
 }
 
 #[derive(Serialize)]
 pub(super) struct Records {
-    /// What the log holds.
+    /// The log start offset; `end` is the end of the readable log.
     start: Offset,
     end: Offset,
-    /// What is shown of that: what is older lies before, what is newer behind.
+    /// The first offset that this page covers; `to` is the offset after the last.
     from: Offset,
     to: Offset,
-    /// In their order.
+    /// The records, in offset order.
     records: Vec<Record>,
-    /// What cannot be read, in sentences.
+    /// A message for each corrupt range in this page.
     damage: Vec<String>,
 }
 
@@ -70,7 +70,7 @@ struct Header {
     value: Option<Bytes>,
 }
 
-/// Bytes as they are, or the first of them.
+/// A byte string in base64, possibly truncated. `len` is its full length.
 #[derive(Serialize)]
 struct Bytes {
     len: usize,
@@ -100,32 +100,32 @@ impl Record {
     }
 }
 
-/// A partition, in the hands of somebody who may read it.
+/// A partition that the caller has been authorized to read.
 struct Reader {
     topic: Topic,
     partition: PartitionId,
     visible: Range<Offset>,
 }
 
-/// Which records of a range are shown: so many at most.
+/// The end of an offset range to take records from, and their maximum number.
 #[derive(Clone, Copy)]
 enum Wanted {
     First(usize),
     Last(usize),
 }
 
-/// What was read of a range.
+/// The result of reading an offset range.
 #[derive(Default)]
 struct Read {
     records: Vec<Record>,
     damage: Vec<String>,
-    /// Up to where. Behind the range only where nothing lies between.
+    /// The offset at which reading stopped, which is at most the end of the range.
     to: Offset,
-    /// Bytes of the batches that were read for it.
+    /// The total size of the batches that were read, in bytes.
     bytes: usize,
 }
 
-/// Some records: from an offset or a time on, or before an offset; the newest if nothing is said.
+/// Returns a page of records, selected by the `from`, `time` or `before` parameter. The default is the newest records.
 pub(super) fn list(broker: &Broker, question: &Question<'_>) -> Result<Records> {
     let reader = Reader::new(broker, question)?;
     let (_, limit) = question.rows()?;
@@ -143,12 +143,12 @@ pub(super) fn list(broker: &Broker, question: &Question<'_>) -> Result<Records> 
     Ok(Records { start, end, from, to, records, damage })
 }
 
-/// One record, as far as a page can show it.
+/// Returns one record, truncated to the limits in [`WHOLE`].
 pub(super) fn one(broker: &Broker, question: &Question<'_>) -> Result<Record> {
     Reader::new(broker, question)?.one(question, |record| Record::new(record, WHOLE))
 }
 
-/// The value of one record as it is, for a file.
+/// Returns the complete value of one record as a file download.
 pub(super) fn value(broker: &Broker, question: &Question<'_>) -> Result<Page> {
     let value = Reader::new(broker, question)?.one(question, |record| record.value().to_vec())?;
     Ok(Page::bytes("application/octet-stream", value).with_headers("Content-Disposition: attachment\r\n"))
@@ -169,7 +169,7 @@ impl Reader {
         log.offset_of(Start::Timestamp(time), Visibility::Committed)
     }
 
-    /// Fetches once. Records that only other nodes have are waited for.
+    /// Fetches once. If the partition is stored only on other nodes, waits up to two seconds for the records to arrive.
     fn fetch(&self, fetcher: &mut Fetcher) -> Result<()> {
         const PATIENCE: Duration = Duration::from_secs(2);
         let partition = self.topic.partition(self.partition)?;
@@ -180,9 +180,9 @@ impl Reader {
         Ok(())
     }
 
-    /// The record with the offset that was asked for.
+    /// Reads the record at the `offset` parameter and returns the result of `convert` on it.
     fn one<T>(&self, question: &Question<'_>, see: impl Fn(&RecordView<'_>) -> T) -> Result<T> {
-        let offset: Offset = question.number("offset")?.ok_or_else(|| refused("offset", "nothing", "say which"))?;
+        let offset: Offset = question.number("offset")?.ok_or_else(|| refused("offset", "(missing)", "this query parameter is required"))?;
         let mut fetcher = Fetcher::new(Visibility::Committed, Limits { records: 1, bytes: READ_MAX });
         fetcher.assign(&self.topic, self.partition, offset)?;
         self.fetch(&mut fetcher)?;
@@ -198,7 +198,7 @@ impl Reader {
         })
     }
 
-    /// Reads a range, or as much of it as so many bytes have.
+    /// Reads the records in `range`, stopping after about `bytes` bytes of batches.
     fn read(&self, range: Range<Offset>, wanted: Wanted, bytes: usize) -> Result<Read> {
         let mut read = Read { to: range.start, ..Read::default() };
         let records = if let Wanted::First(limit) = wanted { limit } else { usize::MAX };
@@ -209,7 +209,7 @@ impl Reader {
         }
         match self.fetch(&mut fetcher) {
             Ok(()) => {}
-            // Said, and passed over by whoever reads on.
+            // Report the corrupt range and advance past it, so that the next page continues after it.
             Err(Error::Damaged(damage)) if damage.to > range.start => {
                 return Ok(Read { damage: vec![damage.to_string()], to: damage.to.min(range.end), ..read });
             }
@@ -219,7 +219,8 @@ impl Reader {
         read.damage.extend(fetcher.skipped().iter().map(ToString::to_string));
         read.to = fetcher.positions().first().map_or(range.start, |(_, position)| *position).min(range.end);
         if read.to == range.start {
-            // A quota that is used up lets nothing pass for a while.
+            // An exhausted fetch quota makes the fetch return nothing. Report that as an error instead of an empty
+            // page.
             self.topic.meter(Measure::Fetch).pass(|| 0, OnThrottle::Refuse, || Ok(()))?;
         }
         let offset = |index: &usize| fetcher.record(*index).map(|(record, ..)| record.offset());
@@ -231,11 +232,12 @@ impl Reader {
         Ok(read)
     }
 
-    /// The last records before an offset, and where they begin.
+    /// Returns the last `limit` records before `end`, and the offset at which the returned page starts.
     ///
-    /// Nobody knows where they are: compaction has left gaps, and records may be large. So it goes back in steps, longer
-    /// ones where little is found, shorter ones where one has more than may be read. Each may read half of what is left to
-    /// the request. Once nothing is, it has come back by one offset at least.
+    /// The start is not known in advance, because compaction leaves gaps and records may be large. The search steps
+    /// backwards, doubling the step after a complete read and shrinking it when a read hits its byte limit. Each read
+    /// may use half of the request's remaining byte budget. Even if the budget runs out, the search moves back by at
+    /// least one offset.
     fn read_before(&self, end: Offset, limit: usize) -> Result<(Offset, Read)> {
         let mut found = Read { to: end, ..Read::default() };
         let (mut from, mut step, mut left) = (end, limit as Offset, READ_MAX);
@@ -248,7 +250,7 @@ impl Reader {
             }
             let begin = from.saturating_sub(step).max(self.visible.start);
             let mut read = match self.read(begin..from, Wanted::Last(limit), (left / 2).max(1)) {
-                // What was found is shown first; whoever goes on from there hears it.
+                // Return the records found so far; the request for the next page reports the error.
                 Err(_) if !found.records.is_empty() => break,
                 read => read?,
             };
@@ -264,7 +266,7 @@ impl Reader {
         }
         if let Some(surplus) = found.records.len().checked_sub(limit) {
             found.records.drain(..surplus);
-            // There may be more before it that was read and is not shown.
+            // Start the page at the first record returned, because earlier records may have been read and dropped.
             from = found.records.first().map_or(from, |first| first.offset);
         }
         Ok((from, found))

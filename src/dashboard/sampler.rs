@@ -1,4 +1,4 @@
-//! What is known of a broker between two questions: rates, alerts, and how everything stands.
+//! State that the web UI keeps between requests: recent rates, recent alerts, and a cached metrics snapshot.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -16,31 +16,33 @@ use crate::memory;
 use crate::monitoring::Snapshot;
 use crate::platform::sync::plain::Mutex;
 
-/// Alerts that are kept to be shown.
+/// The number of recent alerts that are kept for display.
 const ALERTS_MAX: usize = 100;
-/// For so many times as long as it took to look, nobody looks again: with ten thousand groups that is work.
+/// A metrics snapshot is cached for this many times as long as it took to collect. This bounds the CPU cost, which is
+/// significant with ten thousand groups.
 const REST_TIMES: u32 = 10;
 
 #[derive(Debug)]
 pub(super) struct Watch {
     pub(super) history: Mutex<History>,
     alerts: Mutex<Alerts>,
-    /// Held while somebody looks: the others want to see the same.
+    /// The cached snapshot. The lock is held while a new one is collected, so that concurrent requests share the
+    /// result.
     latest: Mutex<Option<Latest>>,
 }
 
 #[derive(Debug)]
 struct Alerts {
     news: memory::Consumer<Alert>,
-    /// The last one first.
+    /// The recent alerts, newest first.
     told: VecDeque<Told>,
 }
 
-/// Something that has happened.
+/// An alert as the API returns it.
 #[derive(Clone, Serialize, Debug)]
 pub(super) struct Told {
     at: Timestamp,
-    /// Whether it tells that something is well again.
+    /// Whether the alert reports that a problem has ended.
     is_good: bool,
     text: String,
 }
@@ -48,7 +50,7 @@ pub(super) struct Told {
 #[derive(Debug)]
 struct Latest {
     snapshot: Arc<Snapshot>,
-    /// By the broker's uptime.
+    /// The broker uptime at which the snapshot expires.
     fresh_until: Duration,
 }
 
@@ -58,7 +60,7 @@ impl Watch {
         Ok(Self { history: Mutex::default(), alerts: Mutex::new(alerts), latest: Mutex::default() })
     }
 
-    /// Notes rates and alerts.
+    /// Samples the counters of all open partitions and collects new alerts.
     pub(super) fn look(&self, broker: &Broker) {
         let home = broker.registry().home();
         let mut flows: HashMap<TopicName, Flow> = HashMap::new();
@@ -69,10 +71,10 @@ impl Watch {
         self.alerts(home.clock.now());
     }
 
-    /// What has happened, the last first.
+    /// Returns the recent alerts, newest first. Alerts that arrived since the last call get the timestamp `now`.
     pub(super) fn alerts(&self, now: Timestamp) -> Vec<Told> {
         let Alerts { news, told } = &mut *self.alerts.lock();
-        // Who misses some has had more than is kept.
+        // Ignore lag errors: the receiver lags only after more alerts than the UI keeps.
         for alert in news.try_iter().flatten() {
             let is_good = matches!(alert, Alert::GroupCaughtUp { .. });
             told.push_front(Told { at: now, is_good, text: alert.to_string() });
@@ -81,10 +83,11 @@ impl Watch {
         told.iter().cloned().collect()
     }
 
-    /// How everything stands, or stood a moment ago.
+    /// Returns a metrics snapshot, which may come from the cache. Checks the caller's `Describe` permission on the
+    /// cluster in either case.
     ///
     /// # Errors
-    /// As [`Broker::snapshot`].
+    /// The same errors as [`Broker::snapshot`].
     pub(super) fn snapshot(&self, broker: &Broker) -> Result<Arc<Snapshot>> {
         broker.caller().check(Operation::Describe, &Resource::CLUSTER)?;
         let clock = &broker.registry().home().clock;

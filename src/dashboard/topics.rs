@@ -1,4 +1,4 @@
-//! All topics, and one with its partitions.
+//! The API endpoints for topics: the list of topics, and one topic's partitions and consumer groups.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -17,17 +17,17 @@ use crate::monitoring::{PartitionSnapshot, TopicSnapshot};
 use crate::platform::counter::PartitionMetrics;
 use crate::platform::time::Deadline;
 
-/// How long a page may wait for topics to be opened. The next time it finds more of them open.
+/// The time that one request may spend opening topics to get their sizes. Later requests open the remaining ones.
 const OPENING_MAX: Duration = Duration::from_millis(500);
-/// Groups that are shown beside a topic.
+/// The maximum number of consumer groups listed for one topic.
 const GROUPS_MAX: usize = 50;
 
-/// What lies in partitions.
+/// The size of one or more partitions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize)]
 pub(super) struct Size {
-    /// Offsets from beginnings to ends.
+    /// The log end offset minus the log start offset, summed over the partitions.
     records: u64,
-    /// On the disk.
+    /// The size on disk.
     bytes: u64,
 }
 
@@ -48,7 +48,7 @@ impl Sum for Size {
 
 #[derive(Serialize)]
 pub(super) struct Topics {
-    /// Topics that fit what was asked for.
+    /// The number of topics that match the filter, before paging.
     matching: usize,
     looks: usize,
     topics: Vec<Row>,
@@ -58,13 +58,13 @@ pub(super) struct Topics {
 struct Row {
     name: TopicName,
     partitions: u32,
-    /// `None` while the topic is not open.
+    /// The topic's size, or `None` if the topic has not been opened.
     size: Option<Size>,
-    /// Partitions that take nothing more.
+    /// The number of partitions that have failed and reject writes.
     fenced: usize,
     rates: history::Told,
     settings: BTreeMap<&'static str, String>,
-    /// Why it cannot be opened.
+    /// The error from opening the topic, if that failed.
     error: Option<String>,
 }
 
@@ -82,7 +82,7 @@ impl Row {
         }
     }
 
-    /// Has the topic opened, as whoever uses it would.
+    /// Opens the topic and fills in its size, or the error.
     fn open(&mut self, broker: &Broker) {
         match broker.topic(self.name.as_str()).open() {
             Ok(topic) => self.size = Some(topic.metrics().iter().map(Size::of).sum()),
@@ -94,16 +94,16 @@ impl Row {
 #[derive(Serialize)]
 pub(super) struct Topic {
     name: TopicName,
-    /// The broker's own topics are not shown to anybody.
+    /// Whether the records can be browsed. False for internal topics.
     is_readable: bool,
     settings: BTreeMap<&'static str, String>,
     size: Size,
     rates: history::Told,
     looks: usize,
-    /// How many there are in all.
+    /// The total number of partitions, before paging.
     partition_count: usize,
     partitions: Vec<Partition>,
-    /// The groups that are furthest behind, and how many there are in all.
+    /// The groups with the highest lag; `group_count` is the total.
     groups: Vec<Reader>,
     group_count: usize,
 }
@@ -113,28 +113,28 @@ struct Partition {
     partition: PartitionId,
     start: Offset,
     end: Offset,
-    /// The end of what is on the disk.
+    /// The flushed offset: all earlier records have been synced to disk.
     durable_end: Offset,
     bytes: u64,
     segments: u64,
     is_fenced: bool,
-    /// The node that leads it, in a cluster.
+    /// The name of the partition's leader, in a cluster.
     leader: Option<String>,
 }
 
-/// A group that reads a topic.
+/// A consumer group's lag in one topic.
 #[derive(Serialize)]
 struct Reader {
     name: String,
     members: usize,
-    /// In this topic.
+    /// The group's lag in this topic only.
     lag: u64,
-    /// Seconds.
+    /// The age of the oldest unread record, in seconds.
     oldest_unread_age: Option<f64>,
 }
 
 impl Dashboard {
-    /// A page of the table of topics.
+    /// Returns one page of the filtered and sorted list of topics.
     pub(super) fn topics(&self, broker: &Broker, question: &Question<'_>) -> Result<Topics> {
         let (snapshot, fits) = (self.watch.snapshot(broker)?, question.finds());
         let shows_own = question.text("own").is_some();
@@ -156,7 +156,7 @@ impl Dashboard {
             "partitions" => topics.sort_by_key(|(topic, _)| Reverse(topic.config.partitions)),
             "in" => topics.sort_by_cached_key(|(topic, _)| Reverse(history.busy(&topic.topic).0)),
             "out" => topics.sort_by_cached_key(|(topic, _)| Reverse(history.busy(&topic.topic).1)),
-            other => return Err(refused("sort", other, "name, partitions, records, bytes, in and out are columns")),
+            other => return Err(refused("sort", other, "the sortable columns are name, partitions, records, bytes, in and out")),
         }
         let (matching, looks) = (topics.len(), history.looks());
         let topics = page(topics, question.rows()?);
@@ -168,7 +168,7 @@ impl Dashboard {
         Ok(Topics { matching, looks, topics })
     }
 
-    /// One topic, with a page of its partitions.
+    /// Returns one topic with a page of its partitions.
     pub(super) fn topic(&self, broker: &Broker, question: &Question<'_>) -> Result<Topic> {
         let name = question.required("name")?;
         let opened = if is_internal(name) { None } else { Some(broker.topic(name).open()?) };

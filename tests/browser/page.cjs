@@ -56,7 +56,7 @@ async function clickThrough(page) {
   await heading(page, "Overview");
   await page.getByText("Live", { exact: true }).waitFor();
   await accessible(page, "the overview");
-  await page.getByRole("navigation", { name: "Parts" }).getByRole("link", { name: "Topics" }).click();
+  await page.getByRole("navigation", { name: "Sections" }).getByRole("link", { name: "Topics" }).click();
   await heading(page, "Topics");
   check("topics are listed", await rows(page, "Topics").locator("th").allTextContents(), ["flights", "hostile"]);
   await page.getByLabel("Name contains").pressSequentially("FLI");
@@ -68,9 +68,9 @@ async function clickThrough(page) {
   await page.getByRole("link", { name: "flights" }).click();
   await heading(page, "flights");
   check("there are four partitions", await rows(page, "Partitions").count(), 4);
-  check("the group is 8,013 behind", await rows(page, "Groups that read this topic").locator("td").nth(1).textContent(), "8,013");
+  check("the group is 8,013 behind", await rows(page, "Consumer groups of this topic").locator("td").nth(1).textContent(), "8,013");
   await accessible(page, "a topic");
-  await page.getByRole("link", { name: "Look at its records" }).click();
+  await page.getByRole("link", { name: "Browse records" }).click();
   await heading(page, "Records");
   const list = rows(page, /^Records of partition/);
   const offset = async () => Number((await list.first().locator("th").textContent()).replaceAll(",", ""));
@@ -79,18 +79,18 @@ async function clickThrough(page) {
   await page.waitForFunction((newest) => Number(document.querySelector("tbody th").textContent.replaceAll(",", "")) === newest - 50, newest);
   await page.getByLabel("or from time").fill("2013-01-20T00:00:00");
   await page.getByRole("button", { name: "Show" }).click();
-  await page.getByText(/^2013-01-20 /).first().waitFor();
+  await page.getByText(/^2013-01-20 [\d:.]+ UTC$/).first().waitFor();
   await accessible(page, "records");
   await list.first().getByRole("link").click();
   await page.getByText(/"carrier": "[A-Z0-9]{2}",\n/).waitFor();
-  await page.getByRole("navigation", { name: "Form of the value" }).getByRole("link", { name: "Hex" }).click();
+  await page.getByRole("navigation", { name: "Format of the value" }).getByRole("link", { name: "Hex" }).click();
   await page.getByText(/^00000000 {2}7b 22 79 65 61 72/).waitFor();
   await accessible(page, "a record");
 
-  await page.getByRole("navigation", { name: "Parts" }).getByRole("link", { name: "Groups" }).click();
+  await page.getByRole("navigation", { name: "Sections" }).getByRole("link", { name: "Groups" }).click();
   await page.getByRole("link", { name: "screens" }).click();
   await heading(page, "screens");
-  check("it is behind in four partitions", await rows(page, "How far the group is").count(), 4);
+  check("it is behind in four partitions", await rows(page, "Lag by partition").count(), 4);
   await accessible(page, "a group");
 }
 
@@ -103,7 +103,7 @@ async function provoke(page) {
   head.writeInt16BE(EVIL.length, 12);
   client.write(Buffer.concat([head, Buffer.from(EVIL)]));
   await page.goto(PAGE);
-  await rows(page, "Clients connected").getByText(EVIL, { exact: true }).waitFor();
+  await rows(page, "Connected clients").getByText(EVIL, { exact: true }).waitFor();
   client.destroy();
   await page.goto(`${PAGE}#/record/hostile/0/0`);
   await heading(page, "Record 0");
@@ -113,7 +113,7 @@ async function provoke(page) {
   await heading(page, "Record 1");
   for (const nowhere of ["#/topic/nowhere", "#/record/hostile/0/77", "#/constructor", "#/%E0%A4%A", "#/records/hostile?from=x"]) {
     await page.goto(PAGE + nowhere);
-    await page.getByRole("link", { name: "To the overview" }).waitFor();
+    await page.getByRole("link", { name: "Back to the overview" }).waitFor();
   }
 }
 
@@ -125,7 +125,7 @@ async function wait(page) {
   execFileSync(HEADWATER, ["produce", "hostile", "one more", "--broker", broker]);
   await end.getByText(String(before + 1)).waitFor();
   await tell("stop");
-  await page.getByText("The broker does not answer; trying again").waitFor();
+  await page.getByText("Cannot reach the broker; retrying").waitFor();
   broker = await tell("start");
   await page.getByText("Live", { exact: true }).waitFor();
 }

@@ -1,5 +1,5 @@
-//! The live page's port. What fails here in the field: a page that shows nothing, a stranger's page that reads the
-//! records through a visitor's browser, or one request that reads the whole disk.
+//! Tests of the web UI's HTTP API. The main risks are a blank page, another site reading records through a user's
+//! browser, and a single request that reads the whole disk.
 
 use std::io::Write;
 use std::net::{SocketAddr, TcpListener};
@@ -14,10 +14,10 @@ use crate::client::{API_VERSIONS, Client, frame_of};
 use crate::observe::ask;
 use crate::support::until;
 
-/// What a browser would do with a name if it took it for HTML.
+/// A name that would run a script if the browser treated it as HTML.
 const HOSTILE: &str = "<script>alert(1)</script>\"'&";
 
-/// A broker with a topic of two partitions, 100 records in the first, and its page.
+/// Starts a broker and its web UI. The topic `orders` has two partitions, with 100 records in the first.
 fn shown() -> (Broker, headwater::MetricsPort) {
     let broker = Broker::in_memory().expect("a broker");
     let orders = broker.topic("orders").partitions(2).create().expect("a topic");
@@ -36,7 +36,7 @@ fn get(address: SocketAddr, path: &str) -> String {
     ask(address, format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nSec-Fetch-Site: same-origin\r\n\r\n").as_bytes())
 }
 
-/// The status of an answer, and what it says.
+/// Requests `/api/{path}` and returns the status code and the body.
 fn said(address: SocketAddr, path: &str) -> (u16, Value) {
     let answer = get(address, &format!("/api/{path}"));
     let (head, body) = answer.split_once("\r\n\r\n").expect("an answer");
@@ -57,14 +57,14 @@ fn offsets(records: &Value) -> (u64, u64, usize) {
 }
 
 #[test]
-fn the_page_comes_whole_and_tells_the_browser_to_run_nothing_else() {
+fn page_and_assets_are_served_with_security_headers() {
     let (_broker, port) = shown();
     let page = get(port.addr(), "/");
     assert!(page.starts_with("HTTP/1.1 200 OK\r\nContent-Type: text/html"), "{page}");
     for header in ["default-src 'none'; script-src 'self'", "no-store", "nosniff", "X-Frame-Options: DENY"] {
         assert!(page.contains(header), "{header}");
     }
-    // All that it names is here, and nothing comes from elsewhere.
+    // Every script, stylesheet and import that the page references must be served by this listener.
     let named = |text: &str, before: &str| -> Vec<String> {
         text.split(before).skip(1).filter_map(|rest| Some(rest.split_once('"')?.0.into())).collect()
     };
@@ -80,7 +80,7 @@ fn the_page_comes_whole_and_tells_the_browser_to_run_nothing_else() {
 }
 
 #[test]
-fn topics_groups_and_the_whole_are_told_a_page_at_a_time() {
+fn api_reports_overview_topics_and_groups_with_paging() {
     let (broker, port) = shown();
     for name in ["a", "b", "c"] {
         broker.topic(name).create().expect("a topic");
@@ -109,20 +109,20 @@ fn topics_groups_and_the_whole_are_told_a_page_at_a_time() {
 }
 
 #[test]
-fn clients_are_named_as_they_say_and_a_cluster_by_its_nodes() {
-    let seed = TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("it is bound").to_string();
+fn overview_reports_client_ids_and_cluster_nodes() {
+    let seed = TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("the listener is bound").to_string();
     let cluster = Cluster::new("a", &seed).seeds([&seed]).bootstrap_expect(1).insecure();
     let broker = Broker::builder().in_memory().cluster(cluster).open().expect("a node");
     broker.topic("orders").create().expect("a topic");
     let (page, port) = (broker.dashboard("127.0.0.1:0").expect("one"), broker.listen("127.0.0.1:0").expect("a port"));
     let mut client = Client::connect(port.addr());
-    client.0.write_all(&frame_of(HOSTILE, API_VERSIONS, 0, 1, &[])).expect("somebody reads");
+    client.0.write_all(&frame_of(HOSTILE, API_VERSIONS, 0, 1, &[])).expect("send the request");
     client.receive();
 
     let all = answer(page.addr(), "overview");
     assert_eq!((&all["clients"][0]["client_id"], &all["client_count"]), (&json!(HOSTILE), &json!(1)));
     assert_eq!(all["clients"][0]["principal"], "User:ANONYMOUS");
-    // Its shards elect their leaders one by one.
+    // Each shard elects its leader separately.
     until("the node leads all shards", || {
         let cluster = answer(page.addr(), "overview")["cluster"].take();
         let leads = |shard: &Value| shard["leader"].is_u64() && shard["leader"] == cluster["node"];
@@ -130,11 +130,11 @@ fn clients_are_named_as_they_say_and_a_cluster_by_its_nodes() {
     });
     assert_eq!(answer(page.addr(), "topic?name=orders")["partitions"][0]["leader"], "a");
     drop(client);
-    until("it has gone", || answer(page.addr(), "overview")["client_count"] == 0);
+    until("the client is no longer listed", || answer(page.addr(), "overview")["client_count"] == 0);
 }
 
 #[test]
-fn however_many_there_are_an_answer_is_short() {
+fn responses_stay_small_with_many_topics_and_groups() {
     let broker = Broker::in_memory().expect("a broker");
     for number in 0..300 {
         broker.topic(&format!("topic-{number}")).segment_bytes(64 << 10).create().expect("a topic");
@@ -152,7 +152,7 @@ fn however_many_there_are_an_answer_is_short() {
 }
 
 #[test]
-fn topics_of_an_earlier_session_are_opened_to_be_shown() {
+fn topic_list_opens_topics_after_restart() {
     let dir = crate::support::directory();
     let broker = Broker::open(dir.path()).expect("a broker");
     broker.topic("orders").create().expect("a topic").producer().expect("one").send(Record::new("v")).expect("sent");
@@ -163,7 +163,7 @@ fn topics_of_an_earlier_session_are_opened_to_be_shown() {
 }
 
 #[test]
-fn records_are_browsed_from_a_place_on_and_back() {
+fn records_can_be_paged_by_offset_and_time() {
     let (_broker, port) = shown();
     let browse = |question: &str| offsets(&answer(port.addr(), &format!("records?topic=orders&limit=10{question}")));
     assert_eq!(browse(""), (90, 99, 10), "the newest");
@@ -171,7 +171,7 @@ fn records_are_browsed_from_a_place_on_and_back() {
     assert_eq!(browse("&before=3"), (0, 2, 3));
     assert_eq!(browse("&from=3"), (3, 12, 10));
     assert_eq!(browse("&time=41500"), (42, 51, 10));
-    assert_eq!(browse("&from=1000"), (0, 0, 0), "behind the end");
+    assert_eq!(browse("&from=1000"), (0, 0, 0), "past the log end offset");
     assert_eq!(browse("&partition=1"), (0, 0, 0));
 
     let records = answer(port.addr(), "records?topic=orders&from=7&limit=2");
@@ -180,7 +180,7 @@ fn records_are_browsed_from_a_place_on_and_back() {
 }
 
 #[test]
-fn a_large_record_is_cut_in_the_list_and_can_be_had_whole() {
+fn large_record_is_truncated_in_list_but_downloadable() {
     let (broker, port) = shown();
     let large = vec![b'x'; 300_000];
     let record = Record::new(&large).key(HOSTILE).header(HOSTILE, HOSTILE).partition(1);
@@ -197,7 +197,7 @@ fn a_large_record_is_cut_in_the_list_and_can_be_had_whole() {
 }
 
 #[test]
-fn looking_back_reads_no_more_than_a_request_may() {
+fn paging_backwards_respects_the_read_limit() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
     let mut producer = topic.producer().expect("a producer");
@@ -213,7 +213,7 @@ fn looking_back_reads_no_more_than_a_request_may() {
 }
 
 #[test]
-fn what_compaction_has_left_is_found_over_long_gaps() {
+fn paging_backwards_crosses_compaction_gaps() {
     let broker = Broker::in_memory().expect("a broker");
     let builder = broker.topic("t").segment_bytes(64 << 10).cleanup_policy(headwater::CleanupPolicy::Compact);
     let topic = builder.create().expect("a topic");
@@ -225,10 +225,10 @@ fn what_compaction_has_left_is_found_over_long_gaps() {
     for _ in 0..20 {
         producer.send_batch(&vec![record.clone(); 500]).expect("sent");
     }
-    broker.housekeep().expect("kept");
+    broker.housekeep().expect("run housekeeping");
     let port = broker.dashboard("127.0.0.1:0").expect("a port");
-    until("it is compacted", || {
-        broker.housekeep().expect("kept");
+    until("the topic is compacted", || {
+        broker.housekeep().expect("run housekeeping");
         let first = answer(port.addr(), "records?topic=t&from=50&limit=1");
         first["records"][0]["offset"].as_u64().is_some_and(|offset| offset > 1000)
     });
@@ -237,7 +237,7 @@ fn what_compaction_has_left_is_found_over_long_gaps() {
 }
 
 #[test]
-fn bad_questions_are_told_what_is_wrong_with_them() {
+fn invalid_requests_get_status_and_explanation() {
     let (_broker, port) = shown();
     for (question, status, words) in [
         ("topics?limit=many", 400, "a whole number"),
@@ -246,13 +246,13 @@ fn bad_questions_are_told_what_is_wrong_with_them() {
         ("topics?skip=-1", 400, "a whole number"),
         ("topics?sort=colour", 400, "columns"),
         ("groups?sort=colour", 400, "columns"),
-        ("topic", 400, "name = nothing"),
+        ("topic", 400, "name = (missing)"),
         ("topic?name=%FF%00", 400, "name"),
         ("topic?name=../../etc/passwd", 400, "ASCII"),
         ("topic?name=ordres", 404, "ordres"),
         ("topic?name=__consumer_offsets", 404, "__consumer_offsets"),
         ("group?name=nobody", 404, "nobody"),
-        ("records", 400, "topic = nothing"),
+        ("records", 400, "topic = (missing)"),
         ("records?topic=orders&partition=2", 404, "partition"),
         ("records?topic=orders&partition=99999999999", 400, "a whole number"),
         ("records?topic=orders&from=18446744073709551616", 400, "a whole number"),
@@ -263,7 +263,7 @@ fn bad_questions_are_told_what_is_wrong_with_them() {
         ("nothing", 404, "no such page"),
     ] {
         let (its, refusal) = said(port.addr(), question);
-        let refusal = refusal["error"].as_str().or(refusal.as_str()).expect("words").to_owned();
+        let refusal = refusal["error"].as_str().or(refusal.as_str()).expect("an error message").to_owned();
         assert_eq!(its, status, "{question}: {refusal}");
         assert!(refusal.contains(words), "{question}: {refusal}");
     }
@@ -272,7 +272,7 @@ fn bad_questions_are_told_what_is_wrong_with_them() {
 }
 
 #[test]
-fn a_page_elsewhere_cannot_have_a_visitor_s_browser_read_this_one() {
+fn cross_site_and_rebound_requests_are_rejected() {
     let (broker, port) = shown();
     let status = |head: &str| {
         let answer = ask(port.addr(), format!("GET /api/records?topic=orders HTTP/1.1\r\n{head}\r\n\r\n").as_bytes());
@@ -287,7 +287,7 @@ fn a_page_elsewhere_cannot_have_a_visitor_s_browser_read_this_one() {
 }
 
 #[test]
-fn whoever_comes_sees_what_the_acls_allow() {
+fn api_enforces_acls_and_quotas() {
     let (broker, port) = shown();
     let anonymous = Principal::anonymous();
     broker.acls().add([Acl::allow(anonymous.clone(), Operation::Describe, Resource::topic("orders"))]).unwrap();
@@ -304,7 +304,7 @@ fn whoever_comes_sees_what_the_acls_allow() {
 }
 
 #[test]
-fn the_port_ends_with_its_broker_and_holds_nothing_of_it() {
+fn dropping_broker_closes_ui_and_releases_directory() {
     let dir = crate::support::directory();
     let broker = Broker::open(dir.path()).expect("a broker");
     let port = broker.dashboard("127.0.0.1:0").expect("a port");
@@ -312,5 +312,5 @@ fn the_port_ends_with_its_broker_and_holds_nothing_of_it() {
     answer(port.addr(), "overview");
     drop(broker);
     assert_eq!(idle.until_closed(), b"");
-    Broker::open(dir.path()).expect("its directory is free");
+    Broker::open(dir.path()).expect("the directory lock was released");
 }

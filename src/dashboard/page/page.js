@@ -42,10 +42,10 @@ async function refresh() {
   } catch (error) {
     if (mine !== turn) return;
     if (error instanceof Away) {
-      say("The broker does not answer; trying again", "away");
+      say("Cannot reach the broker; retrying", "away");
     } else {
       // It has answered, and says no; or this page cannot show what it says.
-      draw(path, "Not shown", [h("h1", { tabindex: "-1" }, "This cannot be shown"), h("p", { class: "notice bad", role: "alert" }, error.message), h("p", {}, h("a", { href: "#/" }, "To the overview"))]);
+      draw(path, "Error", [h("h1", { tabindex: "-1" }, "Cannot load this page"), h("p", { class: "notice bad", role: "alert" }, error.message), h("p", {}, h("a", { href: "#/" }, "Back to the overview"))]);
       say("Live", "live");
     }
   }
@@ -69,7 +69,7 @@ async function hear(address) {
   return [answer, await answer.text()];
 }
 
-const lost = () => h("p", { class: "empty" }, "There is nothing here. ", h("a", { href: "#/" }, "To the overview"));
+const lost = () => h("p", { class: "empty" }, "Page not found. ", h("a", { href: "#/" }, "Back to the overview"));
 
 function draw(path, title, parts) {
   const here = path.join("/");

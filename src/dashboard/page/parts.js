@@ -68,11 +68,11 @@ export const section = (title, ...children) => h("section", {}, h("h2", {}, titl
 /** Rates over the last minutes, with what they are now; `looks` is how many there could be. */
 export function graph(title, values, looks, now, show) {
   const most = Math.max(...values, 0);
-  const said = `${title}: ${now} now, at most ${show(most)} in the last minutes`;
+  const said = `${title}: ${now} now, peak ${show(most)} in the last 3 minutes`;
   return h("figure", { class: "graph" },
     h("figcaption", {}, title, h("strong", {}, now)),
     line(values, looks, said, 300, 56),
-    h("small", {}, most > 0 ? `up to ${show(most)}` : "nothing in the last minutes"));
+    h("small", {}, most > 0 ? `peak ${show(most)} in the last 3 minutes` : "no traffic in the last 3 minutes"));
 }
 
 /** A small graph for a table. */
@@ -97,7 +97,7 @@ export function pager(path, question, total, shown, limit = 50) {
   if (total <= limit && skip === 0) return null;
   const link = (words, skip, is) =>
     is ? h("a", { class: "button", href: to(path, { ...question, skip: skip || undefined }) }, words) : h("span", { class: "button", "aria-disabled": "true" }, words);
-  return h("nav", { class: "pager", "aria-label": "Rows" },
+  return h("nav", { class: "pager", "aria-label": "Pagination" },
     link("Previous", Math.max(0, skip - limit), skip > 0),
     h("span", {}, shown ? `${skip + 1} to ${skip + shown} of ${total.toLocaleString("en")}` : `none of ${total.toLocaleString("en")}`),
     link("Next", skip + limit, skip + shown < total));

@@ -18,9 +18,9 @@ export const overview = {
     notices(all),
     figures(
       ["Topics", brief(all.topics), plural(all.partitions, "partition")],
-      ["Records", brief(all.size.records), all.closed ? `without ${plural(all.closed, "topic")} not yet in use` : null],
-      ["On the disk", bytes(all.size.bytes), all.disk.free_bytes === null ? null : `${bytes(all.disk.free_bytes)} free`],
-      ["Groups", brief(all.groups), all.groups_behind ? `${count(all.groups_behind)} behind` : "none behind"],
+      ["Records", brief(all.size.records), all.closed ? `excluding ${plural(all.closed, "topic")} not opened yet` : null],
+      ["Size on disk", bytes(all.size.bytes), all.disk.free_bytes === null ? null : `${bytes(all.disk.free_bytes)} free`],
+      ["Groups", brief(all.groups), all.groups_behind ? `${count(all.groups_behind)} with lag` : "no lag"],
     ),
     h("div", { class: "graphs" },
       graph("Records in", all.rates.records_in, all.looks, rate(all.rates.records_in_now), rate),
@@ -28,18 +28,18 @@ export const overview = {
       graph("Bytes out", all.rates.bytes_out, all.looks, byteRate(all.rates.bytes_out_now), byteRate)),
     all.cluster && clusterMap(all.cluster),
     section("Busiest topics", topicTable(busiest, null, "There are no topics yet.")),
-    section("Groups furthest behind", groupTable(slowest, null, "Nobody reads for a group yet.")),
-    all.alerts.length > 0 && section("What has happened", happened(all.alerts)),
+    section("Groups with the highest lag", groupTable(slowest, null, "There are no consumer groups yet.")),
+    all.alerts.length > 0 && section("Alerts", happened(all.alerts)),
     all.queues.length > 0 && section("Queues", queueTable(all.queues)),
     all.memory_topics.length > 0 && section("Memory topics", memoryTable(all.memory_topics)),
-    all.ports.length > 0 && section("Ports for Kafka clients", portTable(all.ports)),
-    all.client_count > 0 && section("Clients connected", clientTable(all.clients), rest(all.client_count, all.clients)),
+    all.ports.length > 0 && section("Kafka listeners", portTable(all.ports)),
+    all.client_count > 0 && section("Connected clients", clientTable(all.clients), rest(all.client_count, all.clients)),
   ],
 };
 
 const notices = ({ unready }) =>
   unready.length > 0 &&
-  h("div", { class: "notice bad", role: "alert" }, h("strong", {}, "Not everybody is served"), h("ul", {}, unready.map((reason) => h("li", {}, reason))));
+  h("div", { class: "notice bad", role: "alert" }, h("strong", {}, "The broker is not ready"), h("ul", {}, unready.map((reason) => h("li", {}, reason))));
 
 const happened = (alerts) =>
   h("ol", { class: "events" }, alerts.map(({ at, text, is_good }) => h("li", { class: is_good ? "good" : "bad" }, when(at), " ", text)));
@@ -50,34 +50,34 @@ const queueTable = (queues) =>
   table("Queues", [
     { head: "Queue", is: "name", cell: ({ queue }) => groupLink(queue) },
     { head: "Ready", is: "number", cell: ({ metrics }) => count(metrics.ready) },
-    { head: "In hands", is: "number", cell: ({ metrics }) => count(metrics.in_flight) },
+    { head: "In flight", is: "number", cell: ({ metrics }) => count(metrics.in_flight) },
     { head: "Delayed", is: "number", cell: ({ metrics }) => count(metrics.delayed) },
     { head: "Acked", is: "number minor", cell: ({ metrics }) => count(metrics.acked) },
     { head: "Dead letters", is: "number minor", cell: ({ metrics }) => count(metrics.dead_lettered) },
-    { head: "Oldest", is: "number", cell: ({ metrics }) => age(metrics.oldest_age) },
+    { head: "Oldest job", is: "number", cell: ({ metrics }) => age(metrics.oldest_age) },
   ], queues, "");
 
 const memoryTable = (topics) =>
   table("Memory topics", [
     { head: "Memory topic", is: "name", cell: ({ topic }) => topic },
     { head: "Sent", is: "number", cell: ({ metrics }) => brief(metrics.sent) },
-    { head: "Not read by the slowest", is: "number", cell: ({ metrics }) => count(metrics.depth) },
+    { head: "Highest lag", is: "number", cell: ({ metrics }) => count(metrics.depth) },
     { head: "Producers", is: "number minor", cell: ({ metrics }) => count(metrics.producers) },
     { head: "Groups", is: "number minor", cell: ({ metrics }) => count(metrics.groups.length) },
-    { head: "Senders waited", is: "number minor", cell: ({ metrics }) => (metrics.blocked ? age(metrics.blocked) : "never") },
+    { head: "Producer blocked time", is: "number minor", cell: ({ metrics }) => (metrics.blocked ? age(metrics.blocked) : "none") },
   ], topics, "");
 
 const portTable = (ports) =>
-  table("Ports for Kafka clients", [
+  table("Kafka listeners", [
     { head: "Address", is: "name", cell: ({ addr }) => addr },
     { head: "Connections", is: "number", cell: ({ metrics }) => count(metrics.connections) },
     { head: "Requests", is: "number", cell: ({ metrics }) => brief(metrics.requests) },
-    { head: "Turned away", is: "number minor", cell: ({ metrics }) => count(metrics.refused + metrics.denied + metrics.malformed + metrics.late) },
+    { head: "Rejected connections", is: "number minor", cell: ({ metrics }) => count(metrics.refused + metrics.denied + metrics.malformed + metrics.late) },
   ], ports, "");
 
 const clientTable = (clients) =>
-  table("Clients connected", [
-    { head: "Client", is: "name", cell: ({ client_id }) => client_id || h("span", { class: "quiet" }, "without a name") },
+  table("Connected clients", [
+    { head: "Client", is: "name", cell: ({ client_id }) => client_id || h("span", { class: "quiet" }, "no client ID") },
     { head: "User", cell: ({ principal }) => principal.replace(/^User:/, "") },
     { head: "Address", is: "minor", cell: ({ addr }) => addr },
   ], clients, "");
@@ -88,23 +88,23 @@ const rest = (all, shown) => all > shown.length && h("p", { class: "aside" }, `a
 function clusterMap({ node, failure, is_short_of_space, members, shards }) {
   const name = (id) => members.find((member) => member.id === id)?.name ?? `node ${id}`;
   const role = (shard, id) => {
-    const behind = shard.behind[id] > 0 && h("small", { class: shard.behind[id] > MUCH ? "bad" : null }, ` ${count(shard.behind[id])} behind`);
-    if (shard.leader === id) return h("td", { class: "leads" }, "leads", behind);
-    if (shard.voters.includes(id)) return h("td", {}, "follows", behind);
-    return h("td", {}, shard.learners.includes(id) ? ["copies", behind] : "");
+    const behind = shard.behind[id] > 0 && h("small", { class: shard.behind[id] > MUCH ? "bad" : null }, ` lag ${count(shard.behind[id])}`);
+    if (shard.leader === id) return h("td", { class: "leads" }, "leader", behind);
+    if (shard.voters.includes(id)) return h("td", {}, "follower", behind);
+    return h("td", {}, shard.learners.includes(id) ? ["learner", behind] : "");
   };
   return section("Cluster",
-    failure && h("p", { class: "notice bad", role: "alert" }, `This node takes part no more: ${failure}`),
-    is_short_of_space && h("p", { class: "notice bad", role: "alert" }, "This node's disk is full: it is behind until there is room."),
-    members.length === 0 && h("p", { class: "empty" }, "This node waits for its place in the cluster."),
+    failure && h("p", { class: "notice bad", role: "alert" }, `This node is not participating in the cluster: ${failure}`),
+    is_short_of_space && h("p", { class: "notice bad", role: "alert" }, "This node's disk is full. Its replicas are out of sync until space is freed."),
+    members.length === 0 && h("p", { class: "empty" }, "This node is waiting to join the cluster."),
     table("Members", [
-      { head: "Node", is: "name", cell: (member) => [member.name, member.id === node && h("small", {}, " this one"), member.is_leaving && warning(" leaving")] },
+      { head: "Node", is: "name", cell: (member) => [member.name, member.id === node && h("small", {}, " this node"), member.is_leaving && warning(" leaving")] },
       { head: "Address", is: "minor", cell: ({ address }) => address },
-      { head: "Leads shards", is: "number", cell: ({ leads }) => count(leads) },
+      { head: "Shards led", is: "number", cell: ({ leads }) => count(leads) },
     ], members, ""),
-    members.length > 0 && h("div", { class: "scroll", tabindex: "0", role: "region", "aria-label": "Who leads which shard" },
+    members.length > 0 && h("div", { class: "scroll", tabindex: "0", role: "region", "aria-label": "Replicas of each shard, with their role and lag in Raft log entries" },
       h("table", { class: "map" },
-        h("caption", { class: "unseen" }, "Who leads which shard"),
+        h("caption", { class: "unseen" }, "Replicas of each shard, with their role and lag in Raft log entries"),
         h("thead", {}, h("tr", {}, h("th", { scope: "col" }, "Shard"), members.map(({ id }) => h("th", { scope: "col" }, name(id))))),
         h("tbody", {}, shards.map((shard, number) => h("tr", {}, h("th", { scope: "row" }, String(number)), members.map(({ id }) => role(shard, id))))))));
 }
@@ -119,11 +119,11 @@ export const topics = {
   show: (path, question, [found]) => [
     h("h1", { tabindex: "-1" }, "Topics"),
     filter("Name contains", question),
-    topicTable(found, question, question.filter ? "No topic is called like that." : "There are no topics yet. The first producer, or `headwater topics create`, makes one."),
+    topicTable(found, question, question.filter ? "No topic matches this filter." : "There are no topics yet. Create one with `headwater topics create`."),
     pager(path, question, found.matching, found.topics.length),
     h("p", { class: "aside" }, question.own
-      ? link(to(path, { ...question, own: undefined, skip: undefined }), "Leave out the broker's own")
-      : link(to(path, { ...question, own: 1, skip: undefined }), "Show the broker's own as well")),
+      ? link(to(path, { ...question, own: undefined, skip: undefined }), "Hide internal topics")
+      : link(to(path, { ...question, own: 1, skip: undefined }), "Show internal topics")),
   ],
 };
 
@@ -135,13 +135,13 @@ function topicTable({ topics, looks }, question, empty) {
   const sort = order("topics", question, "name");
   const size = (show) => (topic) => (topic.size ? show(topic.size) : topic.error ? h("span", { class: "bad", title: topic.error }, "cannot be opened") : "…");
   return table("Topics", [
-    { head: "Topic", is: "name", sort: sort("name"), cell: (topic) => [topicLink(topic.name), topic.fenced > 0 && warning(` ${plural(topic.fenced, "partition")} fenced`)] },
+    { head: "Topic", is: "name", sort: sort("name"), cell: (topic) => [topicLink(topic.name), topic.fenced > 0 && warning(` ${plural(topic.fenced, "partition")} failed`)] },
     { head: "Partitions", is: "number minor", sort: sort("partitions"), cell: ({ partitions }) => count(partitions) },
     { head: "Records", is: "number", sort: sort("records"), cell: size(({ records }) => count(records)) },
     { head: "Size", is: "number", sort: sort("bytes"), cell: size((all) => bytes(all.bytes)) },
     { head: "In", is: "number flow minor", sort: sort("in"), cell: ({ name, rates }) => flow(`Bytes into ${name}`, rates.bytes_in, looks, rates.bytes_in_now) },
     { head: "Out", is: "number flow minor", sort: sort("out"), cell: ({ name, rates }) => flow(`Bytes out of ${name}`, rates.bytes_out, looks, rates.bytes_out_now) },
-    { head: "Kept", is: "minor", cell: ({ settings }) => retention(settings) },
+    { head: "Retention", is: "minor", cell: ({ settings }) => retention(settings) },
   ], topics, empty);
 }
 
@@ -156,39 +156,39 @@ export const topic = {
     h("h1", { tabindex: "-1" }, it.name),
     figures(
       ["Records", count(it.size.records)],
-      ["On the disk", bytes(it.size.bytes)],
+      ["Size on disk", bytes(it.size.bytes)],
       ["Partitions", count(it.partition_count || it.settings.partitions)],
-      ["Kept", retention(it.settings)],
+      ["Retention", retention(it.settings)],
     ),
-    it.is_readable && h("p", {}, h("a", { class: "button main", href: to(["records", it.name]) }, "Look at its records")),
+    it.is_readable && h("p", {}, h("a", { class: "button main", href: to(["records", it.name]) }, "Browse records")),
     h("div", { class: "graphs" },
       graph("Records in", it.rates.records_in, it.looks, rate(it.rates.records_in_now), rate),
       graph("Bytes in", it.rates.bytes_in, it.looks, byteRate(it.rates.bytes_in_now), byteRate),
       graph("Bytes out", it.rates.bytes_out, it.looks, byteRate(it.rates.bytes_out_now), byteRate)),
     section("Partitions",
       table("Partitions", [
-        { head: "Partition", is: "name", cell: ({ partition, is_fenced }) => [it.is_readable ? link(to(["records", it.name], { partition }), String(partition)) : String(partition), is_fenced && warning(" fenced: it takes nothing more")] },
-        { head: "First", is: "number", cell: ({ start }) => count(start) },
-        { head: "End", is: "number", cell: ({ end }) => count(end) },
-        { head: "Not synced yet", is: "number minor", cell: ({ end, durable_end }) => count(Math.max(0, end - durable_end)) },
+        { head: "Partition", is: "name", cell: ({ partition, is_fenced }) => [it.is_readable ? link(to(["records", it.name], { partition }), String(partition)) : String(partition), is_fenced && warning(" failed: rejects writes")] },
+        { head: "Log start offset", is: "number", cell: ({ start }) => count(start) },
+        { head: "Log end offset", is: "number", cell: ({ end }) => count(end) },
+        { head: "Unflushed records", is: "number minor", cell: ({ end, durable_end }) => count(Math.max(0, end - durable_end)) },
         { head: "Size", is: "number", cell: (partition) => bytes(partition.bytes) },
         { head: "Segments", is: "number minor", cell: ({ segments }) => count(segments) },
         ...(it.partitions.some(({ leader }) => leader) ? [{ head: "Leader", cell: ({ leader }) => leader ?? warning("none") }] : []),
-      ], it.partitions, "Nobody has opened this topic yet."),
+      ], it.partitions, "This topic has not been opened since the broker started."),
       pager(path, question, it.partition_count, it.partitions.length)),
-    section("Groups that read it",
-      table("Groups that read this topic", [
+    section("Consumer groups",
+      table("Consumer groups of this topic", [
         { head: "Group", is: "name", cell: ({ name }) => groupLink(name) },
         { head: "Members", is: "number", cell: ({ members }) => count(members) },
-        { head: "Behind", is: "number", cell: ({ lag }) => count(lag) },
+        { head: "Lag", is: "number", cell: ({ lag }) => count(lag) },
         { head: "Oldest unread", is: "number", cell: ({ oldest_unread_age }) => age(oldest_unread_age) },
-      ], it.groups, "No group reads it."),
+      ], it.groups, "No consumer group reads this topic."),
       rest(it.group_count, it.groups)),
     section("Settings", h("dl", { class: "settings" }, Object.entries(it.settings).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value))))),
   ],
 };
 
-const crumbs = (...links) => h("nav", { class: "crumbs", "aria-label": "Where this belongs" }, links.map((it) => [it, " / "]));
+const crumbs = (...links) => h("nav", { class: "crumbs", "aria-label": "Breadcrumb" }, links.map((it) => [it, " / "]));
 
 // ── Records ──
 
@@ -217,17 +217,17 @@ export const records = {
           ? h("select", { name: "partition" }, Array.from({ length: partition_count }, (_, number) => h("option", { value: number, selected: number === partition }, String(number))))
           : h("input", { name: "partition", type: "number", min: 0, max: partition_count - 1, value: partition })),
         h("label", {}, "From offset", h("input", { name: "from", type: "number", min: 0, value: question.from ?? "", placeholder: "newest" })),
-        h("label", {}, "or from time", h("input", { name: "when", type: "datetime-local", step: 1, value: question.time ? time(Number(question.time)).slice(0, 19).replace(" ", "T") : "" })),
+        h("label", {}, `or from time (${Intl.DateTimeFormat().resolvedOptions().timeZone})`, h("input", { name: "when", type: "datetime-local", step: 1, value: question.time ? time(Number(question.time)).slice(0, 19).replace(" ", "T") : "" })),
         h("button", {}, "Show")),
       steps("Older and newer records"),
       found.damage.map((words) => h("p", { class: "notice bad" }, words)),
       table(`Records of partition ${partition}`, [
         { head: "Offset", is: "number", cell: ({ offset }) => link(to(["record", topic, partition, offset]), count(offset)) },
-        { head: "Time", is: "minor", cell: ({ timestamp }) => when(timestamp) },
+        { head: "Timestamp", is: "minor", cell: ({ timestamp }) => when(timestamp) },
         { head: "Key", is: "bytes", cell: ({ key }) => cut(key, "no key") },
-        { head: "Value", is: "wide", cell: ({ value }) => cut(value, "deleted") },
+        { head: "Value", is: "wide", cell: ({ value }) => cut(value, "tombstone") },
         { head: "Headers", is: "number minor", cell: ({ header_count }) => (header_count ? count(header_count) : "") },
-      ], found.records, found.end > found.start ? "There are no records here; older or newer ones there are." : "This partition has no records."),
+      ], found.records, found.end > found.start ? "There are no records in this range. Try older or newer offsets." : "This partition has no records."),
       found.records.length > 10 && steps("Older and newer records, below the table"),
     ];
   },
@@ -244,16 +244,16 @@ export const record = {
     return [
       crumbs(link("#/topics", "Topics"), topicLink(topic), link(to(["records", topic], { partition, from: offset }), "Records")),
       h("h1", { tabindex: "-1" }, `Record ${count(Number(offset))}`),
-      figures(["Partition", partition], ["Time", ...time(it.timestamp).split(" ")], ["Key", it.key ? bytes(it.key.len) : "none"], ["Value", it.value ? bytes(it.value.len) : "deleted"]),
+      figures(["Partition", partition], ["Timestamp", ...time(it.timestamp).split(/ (.*)/, 2)], ["Key", it.key ? bytes(it.key.len) : "none"], ["Value", it.value ? bytes(it.value.len) : "tombstone"]),
       it.key && section("Key", whole(it.key, path, question, "key")),
       section("Value",
-        it.value ? whole(it.value, path, question, "value") : h("p", { class: "empty" }, "None: this record deletes its key."),
+        it.value ? whole(it.value, path, question, "value") : h("p", { class: "empty" }, "This record is a tombstone: it has no value and marks its key as deleted."),
         it.value && h("p", { class: "aside" }, link(`api/value?${new URLSearchParams({ topic, partition, offset })}`, "Download the value"))),
       section("Headers",
         table("Headers", [
           { head: "Name", is: "bytes", cell: ({ name }) => h("code", {}, text(name) ?? preview(name)) },
           { head: "Value", is: "whole", cell: ({ value }) => (value ? h("code", {}, text(value) ?? preview(value)) : h("span", { class: "quiet" }, "null")) },
-        ], it.headers, "It has none."),
+        ], it.headers, "This record has no headers."),
         rest(it.header_count, it.headers)),
     ];
   },
@@ -266,10 +266,10 @@ function whole(part, path, question, name) {
   const titles = { json: "JSON", text: "Text", hex: "Hex" };
   const shown = Math.min(part.len, 1 << 20);
   return [
-    h("nav", { class: "forms", "aria-label": `Form of the ${name}` }, Object.entries(forms).filter(([, words]) => words !== null).map(([form]) =>
+    h("nav", { class: "forms", "aria-label": `Format of the ${name}` }, Object.entries(forms).filter(([, words]) => words !== null).map(([form]) =>
       h("a", { href: to(path, { ...question, [name]: form }), "aria-current": form === chosen ? "true" : null }, titles[form]))),
     h("pre", { tabindex: "0" }, forms[chosen]),
-    shown < part.len && h("p", { class: "aside" }, `These are the first ${bytes(shown)} of ${bytes(part.len)}.`),
+    shown < part.len && h("p", { class: "aside" }, `Showing the first ${bytes(shown)} of ${bytes(part.len)}.`),
   ];
 }
 
@@ -281,7 +281,7 @@ export const groups = {
   show: (path, question, [found]) => [
     h("h1", { tabindex: "-1" }, "Groups"),
     filter("Name contains", question),
-    groupTable(found, question, question.filter ? "No group is called like that." : "Nobody reads for a group yet."),
+    groupTable(found, question, question.filter ? "No group matches this filter." : "There are no consumer groups yet."),
     pager(path, question, found.matching, found.groups.length),
   ],
 };
@@ -292,13 +292,13 @@ function groupTable({ groups }, question, empty) {
     { head: "Group", is: "name", sort: sort("name"), cell: ({ name }) => groupLink(name) },
     { head: "State", is: "minor", cell: ({ state }) => STATES[state] },
     { head: "Members", is: "number minor", sort: sort("members"), cell: ({ members }) => count(members) },
-    { head: "Behind", is: "number", sort: sort("lag"), cell: ({ lag }) => count(lag) },
+    { head: "Lag", is: "number", sort: sort("lag"), cell: ({ lag }) => count(lag) },
     { head: "Oldest unread", is: "number", sort: sort("age"), cell: ({ oldest_unread_age }) => age(oldest_unread_age) },
     { head: "Topics", is: "minor", cell: (group) => [group.topics.map((name, at) => [at > 0 && ", ", topicLink(name)]), group.topic_count > group.topics.length && ` and ${group.topic_count - group.topics.length} more`] },
   ], groups, empty);
 }
 
-const STATES = { Empty: "nobody reads", Rebalancing: "sharing out", Stable: "reading" };
+const STATES = { Empty: "Empty", Rebalancing: "Rebalancing", Stable: "Stable" };
 
 export const group = {
   title: ([, name]) => name,
@@ -306,22 +306,22 @@ export const group = {
   show: (path, question, [it]) => [
     crumbs(link("#/groups", "Groups")),
     h("h1", { tabindex: "-1" }, it.name),
-    figures(["Behind", count(it.lag), it.lag === 1 ? "record" : "records"], ["Oldest unread", age(it.oldest_unread_age) || "none"], ["State", STATES[it.state]], ["Shared out", `${plural(it.generation, "time")}`]),
+    figures(["Lag", count(it.lag), it.lag === 1 ? "record" : "records"], ["Oldest unread", age(it.oldest_unread_age) || "none"], ["State", STATES[it.state]], ["Generation", count(it.generation)]),
     section("Partitions",
-      table("How far the group is in each partition", [
+      table("Lag by partition", [
         { head: "Partition", is: "name", cell: ({ partition }) => link(to(["topic", partition.topic]), `${partition.topic}-${partition.partition}`) },
         { head: "Next offset", is: "number", cell: ({ partition, offset }) => link(to(["records", partition.topic], { partition: partition.partition, from: offset }), count(offset)) },
-        { head: "Behind", is: "number", cell: ({ lag }) => (lag === null ? "…" : count(lag)) },
+        { head: "Lag", is: "number", cell: ({ lag }) => (lag === null ? "…" : count(lag)) },
         { head: "Oldest unread", is: "number", cell: ({ oldest_unread_age }) => age(oldest_unread_age) },
-        { head: "Read by", is: "minor id", cell: ({ member }) => member ?? h("span", { class: "quiet" }, "nobody") },
-      ], it.partitions, "It has committed nothing yet."),
+        { head: "Assigned to", is: "minor id", cell: ({ member }) => member ?? h("span", { class: "quiet" }, "unassigned") },
+      ], it.partitions, "This group has no committed offsets."),
       pager(path, question, it.partition_count, it.partitions.length)),
     section("Members",
       table("Members", [
         { head: "Member", is: "name id", cell: ({ id, instance }) => [instance && [h("strong", {}, instance), " "], id] },
-        { head: "Last seen", is: "number", cell: ({ idle }) => (idle === null ? "away" : idle < 1 ? "now" : `${age(idle)} ago`) },
+        { head: "Last poll", is: "number", cell: ({ idle }) => (idle === null ? "disconnected" : idle < 1 ? "now" : `${age(idle)} ago`) },
         { head: "Partitions", is: "minor", cell: (member) => [member.partitions.join(", "), member.partition_count > member.partitions.length && ` and ${member.partition_count - member.partitions.length} more`] },
-      ], it.members, "Nobody reads for it now."),
+      ], it.members, "This group has no members."),
       rest(it.member_count, it.members)),
   ],
 };

@@ -44,25 +44,27 @@ const SPANS = [
 /** A timestamp in the reader's own time; whatever a producer said, it may be none. */
 export function time(ms) {
   const date = new Date(ms);
-  if (Number.isNaN(date.getTime()) || date.getFullYear() > 9999 || date.getFullYear() < 0) return `${ms} ms`;
+  if (Number.isNaN(date.getTime()) || date.getFullYear() > 9999 || date.getFullYear() < 0) return `${ms} Unix ms`;
   const pad = (number, digits = 2) => String(number).padStart(digits, "0");
   const day = `${pad(date.getFullYear(), 4)}-${pad(date.getMonth() + 1)}-${pad(date.getDate())}`;
-  return `${day} ${pad(date.getHours())}:${pad(date.getMinutes())}:${pad(date.getSeconds())}.${pad(date.getMilliseconds(), 3)}`;
+  const east = Math.round(-date.getTimezoneOffset());
+  const zone = east === 0 ? "UTC" : `UTC${east < 0 ? "-" : "+"}${pad(Math.floor(Math.abs(east) / 60))}:${pad(Math.abs(east) % 60)}`;
+  return `${day} ${pad(date.getHours())}:${pad(date.getMinutes())}:${pad(date.getSeconds())}.${pad(date.getMilliseconds(), 3)} ${zone}`;
 }
 
 /** What is kept of a topic, by its settings. */
 export function retention(settings) {
   const policy = settings["cleanup.policy"];
   const parts = [];
-  if (policy.includes("compact")) parts.push("last of each key");
+  if (policy.includes("compact")) parts.push("compacted");
   if (policy !== "compact") {
     const [size, ms, records] = ["bytes", "ms", "records"].map((name) => settings[`retention.${name}`]);
     if (ms !== "never") parts.push(age(Number(ms) / 1000));
-    if (size !== "never") parts.push(`${bytes(Number(size))} a partition`);
-    if (records !== "never") parts.push(`${plural(Number(records), "record")} a partition`);
+    if (size !== "never") parts.push(`${bytes(Number(size))} per partition`);
+    if (records !== "never") parts.push(`${plural(Number(records), "record")} per partition`);
     if (settings["retention.consumed"] === "true") parts.push("until consumed");
   }
-  return parts.join(", ") || "for ever";
+  return parts.join(", ") || "unlimited";
 }
 
 /** The bytes of a part of a record, as they were sent or the first of them. */
