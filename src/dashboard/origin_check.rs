@@ -33,7 +33,10 @@ impl Guard {
         // Allow links from other sites to `/`, which is static and contains no broker data.
         let is_link = request.path == "/" && request.header("sec-fetch-mode").eq(["navigate"]);
         if !request.header("origin").all(is_same) || request.header("sec-fetch-site").any(is_theirs) && !is_link {
-            return Err(Page::failure("403 Forbidden", "cross-site requests are not allowed; open the web UI directly\n"));
+            return Err(Page::failure(
+                "403 Forbidden",
+                "cross-site requests are not allowed; open the web UI directly\n",
+            ));
         }
         Ok(())
     }

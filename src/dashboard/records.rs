@@ -182,7 +182,9 @@ impl Reader {
 
     /// Reads the record at the `offset` parameter and returns the result of `convert` on it.
     fn one<T>(&self, question: &Question<'_>, see: impl Fn(&RecordView<'_>) -> T) -> Result<T> {
-        let offset: Offset = question.number("offset")?.ok_or_else(|| refused("offset", "(missing)", "this query parameter is required"))?;
+        let offset: Offset = question
+            .number("offset")?
+            .ok_or_else(|| refused("offset", "(missing)", "this query parameter is required"))?;
         let mut fetcher = Fetcher::new(Visibility::Committed, Limits { records: 1, bytes: READ_MAX });
         fetcher.assign(&self.topic, self.partition, offset)?;
         self.fetch(&mut fetcher)?;

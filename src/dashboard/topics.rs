@@ -156,7 +156,13 @@ impl Dashboard {
             "partitions" => topics.sort_by_key(|(topic, _)| Reverse(topic.config.partitions)),
             "in" => topics.sort_by_cached_key(|(topic, _)| Reverse(history.busy(&topic.topic).0)),
             "out" => topics.sort_by_cached_key(|(topic, _)| Reverse(history.busy(&topic.topic).1)),
-            other => return Err(refused("sort", other, "the sortable columns are name, partitions, records, bytes, in and out")),
+            other => {
+                return Err(refused(
+                    "sort",
+                    other,
+                    "the sortable columns are name, partitions, records, bytes, in and out",
+                ));
+            }
         }
         let (matching, looks) = (topics.len(), history.looks());
         let topics = page(topics, question.rows()?);

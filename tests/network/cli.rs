@@ -242,7 +242,10 @@ fn import_stops_at_missing_timestamp_unless_policy_is_given() {
             assert!(code == 1 && told.contains(line) && told.contains("at is empty"), "{code}: {told}");
             assert!(told.contains("--time-missing"), "{told}");
             let (code, said, _) = import("less", &["--time-missing", "skip"]);
-            assert!(code == 0 && said.contains("2 records") && said.contains("skipped 1 without a timestamp"), "{code}: {said}");
+            assert!(
+                code == 0 && said.contains("2 records") && said.contains("skipped 1 without a timestamp"),
+                "{code}: {said}"
+            );
             assert_eq!(import("all", &["--time-missing", "now"]).0, 0);
             let values = |topic| headwater(&["consume", topic]).1.lines().count();
             assert_eq!((values("less"), values("all")), (2, 3));

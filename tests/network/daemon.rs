@@ -238,7 +238,9 @@ fn produce_and_consume_survive_restart_of_each_node() {
         while !missing.is_empty() {
             missing.remove(&group.next().expect("the group consumer is still running"));
         }
-        until("the stopped node is out of sync", || three.in_sync(0).into_iter().eq((0..3).map(|node| if node == at { 0 } else { 6 })));
+        until("the stopped node is out of sync", || {
+            three.in_sync(0).into_iter().eq((0..3).map(|node| if node == at { 0 } else { 6 }))
+        });
         let again = three.serve(at, &[]);
         three.daemons.insert(at, again);
         until("all are up", || three.states(at) == ["up"; 3]);
@@ -264,7 +266,8 @@ fn daemon_with_duplicate_node_name_reports_join_failure() {
     let mut said = BufReader::new(twin.0.0.stderr.take().unwrap()).lines();
     let (tell, told) = channel();
     std::thread::spawn(move || tell.send(said.next()));
-    let words = told.recv_timeout(Duration::from_secs(30)).expect("the second daemon prints an error").unwrap().unwrap();
+    let words =
+        told.recv_timeout(Duration::from_secs(30)).expect("the second daemon prints an error").unwrap().unwrap();
     assert!(words.contains("is not participating") && words.contains(&seed), "{words}");
 }
 

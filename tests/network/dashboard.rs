@@ -110,7 +110,8 @@ fn api_reports_overview_topics_and_groups_with_paging() {
 
 #[test]
 fn overview_reports_client_ids_and_cluster_nodes() {
-    let seed = TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("the listener is bound").to_string();
+    let seed =
+        TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("the listener is bound").to_string();
     let cluster = Cluster::new("a", &seed).seeds([&seed]).bootstrap_expect(1).insecure();
     let broker = Broker::builder().in_memory().cluster(cluster).open().expect("a node");
     broker.topic("orders").create().expect("a topic");

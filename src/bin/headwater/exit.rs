@@ -194,9 +194,10 @@ fn way_out(mismatch: &Mismatch) -> (&'static str, &'static str) {
              connections while it cannot reach a quorum",
         ),
         Mismatch::SpeaksNoTls => ("unreachable", "; omit the --tls options, or connect to a TLS listener"),
-        Mismatch::Certificate { .. } => {
-            ("unreachable", "; pass its CA with --tls-ca FILE, and give --broker a host name that is in the certificate")
-        }
+        Mismatch::Certificate { .. } => (
+            "unreachable",
+            "; pass its CA with --tls-ca FILE, and give --broker a host name that is in the certificate",
+        ),
         Mismatch::WantsCertificate => ("denied", "; pass a client certificate with --tls-cert and --tls-key"),
         Mismatch::WantsLogin => ("denied", "; pass --user NAME"),
         Mismatch::KnowsNoLogins => ("unreachable", "; omit --user"),

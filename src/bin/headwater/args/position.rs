@@ -13,7 +13,9 @@ pub(crate) fn place(text: &str) -> Result<Start, String> {
     match text {
         "earliest" => Ok(Start::Earliest),
         "latest" => Ok(Start::Latest),
-        offset if is_number(offset) => offset.parse().map(Start::Offset).map_err(|_| format!("offset {text} is too large")),
+        offset if is_number(offset) => {
+            offset.parse().map(Start::Offset).map_err(|_| format!("offset {text} is too large"))
+        }
         moment => time(moment).map(Start::Timestamp),
     }
 }

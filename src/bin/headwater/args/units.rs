@@ -15,7 +15,8 @@ pub(crate) fn amount(text: &str) -> Result<u64, String> {
         "G" => 30,
         _ => return Err(format!("unknown size suffix {unit:?}; use K, M or G")),
     };
-    let number: u64 = number.parse().map_err(|_| format!("{text:?} is not a valid size; use a whole number such as 4096 or 64M"))?;
+    let number: u64 =
+        number.parse().map_err(|_| format!("{text:?} is not a valid size; use a whole number such as 4096 or 64M"))?;
     number.checked_mul(1 << shift).ok_or_else(|| format!("{text} is too large for a 64-bit number"))
 }
 

@@ -75,7 +75,9 @@ impl Secured {
             address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
         };
         if let Some(address) = addresses.iter().find(|address| !has_port(address)) {
-            return Err(Failure::usage(format!("invalid broker address {address:?}; use HOST:PORT, such as localhost:9092")));
+            return Err(Failure::usage(format!(
+                "invalid broker address {address:?}; use HOST:PORT, such as localhost:9092"
+            )));
         }
         let wrap = self.wrap()?;
         let dial: Dial = Box::new(move |address, patience| {
@@ -113,9 +115,7 @@ impl Secured {
         };
         let authorities = self.tls_ca.clone().or_else(system);
         let authorities = authorities.ok_or_else(|| {
-            Failure::usage(
-                "cannot find the system's CA bundle; pass the broker's CA certificate with --tls-ca FILE",
-            )
+            Failure::usage("cannot find the system's CA bundle; pass the broker's CA certificate with --tls-ca FILE")
         })?;
         let tls = match (&self.tls_cert, &self.tls_key) {
             (Some(certificate), Some(key)) => ClientTls::with_certificate(certificate, key, &authorities)?,

@@ -125,14 +125,18 @@ pub(crate) fn cluster(options: &Cluster, output: &mut Output) -> Result<(), Fail
             }
             consent.ask(&format!("make node {name} at {} leave the cluster permanently", node.address))?;
             dismiss(&mut client, node.id)?;
-            let words = format_args!("{name} has left the cluster; stop its process; its data directory cannot be reused");
+            let words =
+                format_args!("{name} has left the cluster; stop its process; its data directory cannot be reused");
             output.say(&Changed { node: node.id, name, done: "left" }, words)
         }
         Command::Remove { node: name, consent } => {
             let node = find(nodes, name)?;
             consent.ask(&format!("permanently remove node {name} at {} from the cluster", node.address))?;
             dismiss(&mut client, node.id)?;
-            output.say(&Changed { node: node.id, name, done: "removed" }, format_args!("{name} was removed from the cluster"))
+            output.say(
+                &Changed { node: node.id, name, done: "removed" },
+                format_args!("{name} was removed from the cluster"),
+            )
         }
     }
 }
@@ -152,7 +156,8 @@ fn dismiss(client: &mut Client, node: i32) -> Result<(), Failure> {
     let since = Instant::now();
     while client.has_node(node)? {
         if since.elapsed() > LEAVING {
-            let words = "timed out waiting for the node to leave; the removal continues, see `headwater cluster status`";
+            let words =
+                "timed out waiting for the node to leave; the removal continues, see `headwater cluster status`";
             return Err(Failure::new(Exit::Failed, "timeout", words));
         }
         sleep(PAUSE);

@@ -99,7 +99,10 @@ impl Range {
             let count = places.len();
             places.retain(|place, _| place.partition == partition);
             if places.is_empty() {
-                let words = format!("partition {partition} does not exist; topic {topic} has partitions 0 to {}", count.saturating_sub(1));
+                let words = format!(
+                    "partition {partition} does not exist; topic {topic} has partitions 0 to {}",
+                    count.saturating_sub(1)
+                );
                 return Err(Failure::new(Exit::NotFound, "unknown_partition", words));
             }
         }

@@ -48,7 +48,8 @@ impl Files {
         let mut partitions = directory.partitions();
         partitions.retain(is_wanted);
         if let (true, Some(topic)) = (partitions.is_empty(), &self.topic) {
-            let words = format!("{} has no topic {topic}, or the topic lacks the requested partition", self.dir.display());
+            let words =
+                format!("{} has no topic {topic}, or the topic lacks the requested partition", self.dir.display());
             return Err(Failure::new(Exit::NotFound, "unknown_topic", words));
         }
         Ok(partitions)

@@ -102,6 +102,7 @@ impl Write for Named {
 }
 
 fn bar(records: u64) -> ProgressBar {
-    let style = ProgressStyle::with_template("{bar:40} {pos} of {len} records, {eta} left").expect("the progress bar template is valid");
+    let style = ProgressStyle::with_template("{bar:40} {pos} of {len} records, {eta} left")
+        .expect("the progress bar template is valid");
     ProgressBar::new(records).with_style(style)
 }

@@ -136,8 +136,7 @@ pub(crate) fn import(options: &Import, output: &mut Output) -> Result<(), Failur
     };
     let time = read.and_then(|time| sent.map(|()| time)).map_err(before)?;
     let (time, seconds) = (time.as_deref(), started.elapsed().as_secs_f64());
-    let of =
-        time.map_or_else(|| "set to the current time (see --time)".into(), |column| format!("from {column}"));
+    let of = time.map_or_else(|| "set to the current time (see --time)".into(), |column| format!("from {column}"));
     let less = if skipped > 0 { format!("; skipped {skipped} without a timestamp") } else { String::new() };
     let words = format!("{records} records imported to {topic} in {seconds:.1} s; timestamps {of}{less}");
     output.say(&Imported { topic: topic.as_str(), records, skipped, time, seconds }, words)?;
@@ -151,8 +150,8 @@ fn open(path: &PathBuf) -> Result<(Box<dyn Read>, ProgressBar), Failure> {
     }
     let failed = |error| Failure::file(path.display(), &error);
     let file = File::open(path).map_err(failed)?;
-    let style =
-        ProgressStyle::with_template("{bar:40} {bytes} of {total_bytes}, {eta} left").expect("the progress bar template is valid");
+    let style = ProgressStyle::with_template("{bar:40} {bytes} of {total_bytes}, {eta} left")
+        .expect("the progress bar template is valid");
     let progress = ProgressBar::new(file.metadata().map_err(failed)?.len()).with_style(style);
     Ok((Box::new(progress.wrap_read(file)), progress))
 }
@@ -213,9 +212,10 @@ impl Import {
             (Some(form), _) => Ok(form),
             (None, "csv") => Ok(Form::Csv),
             (None, "json" | "jsonl" | "ndjson") => Ok(Form::Json),
-            _ => {
-                Err(Failure::usage(format!("cannot detect the format of {}; pass --format csv or --format json", self.file.display())))
-            }
+            _ => Err(Failure::usage(format!(
+                "cannot detect the format of {}; pass --format csv or --format json",
+                self.file.display()
+            ))),
         }
     }
 
@@ -226,9 +226,7 @@ impl Import {
     /// Rejects `--time-missing` if the import has no timestamp column.
     fn check_timeless(&self, has_times: bool) -> Result<(), Failure> {
         match self.time_missing {
-            Some(_) if !has_times => Err(Failure::usage(
-                "--time-missing needs a timestamp column; pass --time COLUMN",
-            )),
+            Some(_) if !has_times => Err(Failure::usage("--time-missing needs a timestamp column; pass --time COLUMN")),
             _ => Ok(()),
         }
     }
@@ -361,9 +359,7 @@ fn reason(error: &csv::Error) -> String {
     match error.kind() {
         csv::ErrorKind::Utf8 { .. } => NO_UTF8.into(),
         csv::ErrorKind::UnequalLengths { expected_len, len, .. } => {
-            format!(
-                "expected {expected_len} fields as in the header, found {len}; check for an unclosed `\"`"
-            )
+            format!("expected {expected_len} fields as in the header, found {len}; check for an unclosed `\"`")
         }
         _ => error.to_string(),
     }

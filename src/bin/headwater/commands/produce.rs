@@ -140,7 +140,8 @@ impl Sender<'_> {
             None => (key.as_ref().map(|key| key.clone().into_bytes()), line),
             Some(separator) => {
                 let at = line.windows(separator.len()).position(|part| part == separator.as_bytes());
-                let shown = || format!("separator {separator:?} is missing from the line {:?}", String::from_utf8_lossy(line));
+                let shown =
+                    || format!("separator {separator:?} is missing from the line {:?}", String::from_utf8_lossy(line));
                 let at = at.ok_or_else(|| Failure::usage(shown()))?;
                 (Some(line[..at].to_vec()), &line[at + separator.len()..])
             }

@@ -91,7 +91,9 @@ impl Printer {
         match (&self.columns, fields) {
             (Some(Columns::Fields(names)), Some(fields)) => {
                 if let Some((strange, _)) = fields.0.iter().find(|(name, _)| !names.iter().any(|known| known == name)) {
-                    return refuse(&format!("its field {strange:?} is not in the first record, which sets the columns"));
+                    return refuse(&format!(
+                        "its field {strange:?} is not in the first record, which sets the columns"
+                    ));
                 }
                 let cell = |name: &String| fields.get(name).map_or_else(String::new, text);
                 let cells: Vec<String> = names.iter().map(cell).collect();

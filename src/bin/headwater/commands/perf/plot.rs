@@ -34,7 +34,8 @@ pub(super) fn picture(name: &str) -> Result<PathBuf, String> {
 
 /// Plots `report` to `file`, as SVG or PNG according to its extension.
 pub(super) fn draw(report: &Report, file: &Path) -> Result<(), Failure> {
-    let wrong = |what: &dyn std::fmt::Display| Failure::new(Exit::Failed, "plot", format!("cannot draw the plot: {what}"));
+    let wrong =
+        |what: &dyn std::fmt::Display| Failure::new(Exit::Failed, "plot", format!("cannot draw the plot: {what}"));
     let failed = |error: io::Error| Failure::file(file.display(), &error);
     register_font(FONT_NAME, FontStyle::Normal, FONT).map_err(|_| wrong(&"the embedded font is invalid"))?;
     if file.extension().is_some_and(|extension| extension == "svg") {

@@ -80,7 +80,13 @@ impl From<Alert> for Told {
 
 impl From<Lagged> for Told {
     fn from(lagged: Lagged) -> Self {
-        Self { message: format!("{} alerts were dropped because they arrived faster than they could be printed", lagged.missed), ..Self::new("missed") }
+        Self {
+            message: format!(
+                "{} alerts were dropped because they arrived faster than they could be printed",
+                lagged.missed
+            ),
+            ..Self::new("missed")
+        }
     }
 }
 
@@ -96,7 +102,9 @@ impl Alerts {
             let _ = tell(alerts, &mut Output::new(is_json));
         };
         let started = thread::Builder::new().name("alerts".into()).spawn(tell);
-        started.map(drop).map_err(|error| Failure::new(Exit::Failed, "io", format!("cannot start the thread that prints alerts: {error}")))
+        started.map(drop).map_err(|error| {
+            Failure::new(Exit::Failed, "io", format!("cannot start the thread that prints alerts: {error}"))
+        })
     }
 }
 

@@ -80,7 +80,8 @@ fn listener(text: &str) -> Result<Listener, String> {
 }
 
 fn host_and_port(text: &str) -> Result<(String, u16), String> {
-    let (host, port) = text.rsplit_once(':').ok_or("the port is missing; use HOST:PORT, such as broker.example:9092")?;
+    let (host, port) =
+        text.rsplit_once(':').ok_or("the port is missing; use HOST:PORT, such as broker.example:9092")?;
     let port = port.parse().map_err(|_| format!("invalid port {port:?}; use a number up to 65535"))?;
     Ok((host.trim_start_matches('[').trim_end_matches(']').into(), port))
 }
@@ -133,9 +134,7 @@ impl Listeners {
             open.ports.push(port);
         }
         if asks_for_users && broker.users().list().is_ok_and(|users| users.is_empty()) {
-            note(
-                "SASL is required but no users exist; stop the broker and run `headwater users add NAME --dir DIR`",
-            );
+            note("SASL is required but no users exist; stop the broker and run `headwater users add NAME --dir DIR`");
         }
         Ok(open)
     }
