@@ -36,7 +36,7 @@ use crate::common::types::{TopicId, TopicName};
 #[path = "../src/common"]
 mod common {
     #[macro_use]
-    mod seeded_bugs;
+    pub(crate) mod seeded_bugs;
     pub(crate) mod config;
     pub(crate) mod error;
     pub(crate) mod types;

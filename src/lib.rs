@@ -1,8 +1,8 @@
-//! Headwater: an event log that starts inside your process.
+//! Headwater is an embeddable event log: Kafka's topics, partitions and consumer groups as a library.
 //!
-//! Kafka's topics, partitions and consumer groups as a library: no daemon, no port, no runtime. A memory topic is a
-//! lock-free ring of typed values between threads. A durable topic's records lie in memory-mapped segment files; what
-//! was acked is there after `kill -9` and, unless asked otherwise, after a power cut.
+//! It needs no server and no async runtime. A durable topic stores records in memory-mapped segment files, and by default
+//! a send returns after fsync. A memory topic passes typed values between threads through a lock-free ring. Optional
+//! [features](#features) add a listener for Kafka clients, a Raft cluster and a command-line tool.
 //!
 //! ```
 //! use headwater::{Broker, Record, Start};
@@ -13,13 +13,13 @@
 //! # let dir = dir.path();
 //! let broker = Broker::open(dir)?;
 //!
-//! // In memory: typed values; every group sees all of them.
+//! // A memory topic: every group receives every value.
 //! let ticks = broker.memory_topic::<f64>("ticks").open_or_create()?;
 //! let mut screen = ticks.consumer();
 //! ticks.producer()?.send(101.5)?;
 //! assert_eq!(screen.recv()?, 101.5);
 //!
-//! // On the disk: records in partitions.
+//! // A durable topic: partitioned records on disk.
 //! let orders = broker.topic("orders").partitions(4).open_or_create()?;
 //! let mut producer = orders.producer()?;
 //! producer.send(Record::new(b"paid 19.90").key(b"customer-9").header("trace", b"4bf9"))?;
@@ -29,35 +29,35 @@
 //!     for record in &batch {
 //!         assert_eq!(record.value(), b"paid 19.90"); // borrowed from the log
 //!     }
-//!     batch.commit()?; // after the work: at least once
+//!     batch.commit()?; // commit after processing: at least once
 //! }
 //! broker.close(Duration::from_secs(5))
 //! # }
 //! ```
 //!
-//! # A tour
+//! # Tour
 //!
-//! - [A broker is a value](#a-broker-is-a-value)
+//! - [The broker](#the-broker)
 //! - [Memory topics](#memory-topics)
-//! - [Topics](#topics)
-//! - [Sending: one, many, or without waiting](#sending-one-many-or-without-waiting)
-//! - [What an ack means](#what-an-ack-means)
-//! - [Reading alone](#reading-alone)
-//! - [Reading for a group](#reading-for-a-group)
-//! - [Jobs](#jobs)
-//! - [Once](#once)
-//! - [Keeping, and letting go](#keeping-and-letting-go)
-//! - [In tasks](#in-tasks)
-//! - [When something goes wrong](#when-something-goes-wrong)
-//! - [Closing, dropping, crashing](#closing-dropping-crashing)
-//! - [In tests](#in-tests)
-//! - [Features](#features), [platforms](#platforms), and [where to read on](#where-to-read-on)
+//! - [Durable topics](#durable-topics)
+//! - [Producing](#producing)
+//! - [Durability](#durability)
+//! - [Consuming without a group](#consuming-without-a-group)
+//! - [Consumer groups](#consumer-groups)
+//! - [Work queues](#work-queues)
+//! - [Idempotent and conditional sends](#idempotent-and-conditional-sends)
+//! - [Retention and compaction](#retention-and-compaction)
+//! - [Async](#async)
+//! - [Errors](#errors)
+//! - [Shutdown and recovery](#shutdown-and-recovery)
+//! - [Testing](#testing)
+//! - [Features](#features), [platforms](#platforms) and [further reading](#further-reading)
 //!
-//! ## A broker is a value
+//! ## The broker
 //!
-//! [`Broker::open`] takes a directory, or makes it, and holds its lock for as long as the broker, or a topic,
-//! producer or consumer made from it, lives. Clones are the same broker. A second broker in the same directory is
-//! refused, in this process or another:
+//! [`Broker::open`] opens or creates a data directory. The directory stays locked while the broker, or any topic, producer
+//! or consumer made from it, is alive. Clones of a `Broker` share one broker. Opening the directory a second time fails, in
+//! the same process or another:
 //!
 //! ```
 //! # use headwater::{Broker, Error};
@@ -72,10 +72,12 @@
 //!
 //! ## Memory topics
 //!
-//! A [memory topic](memory) keeps the last values of one type in a ring. Every group sees every value, members of a group
-//! share them, a consumer alone is a group of its own. When the ring is full, [`OnFull`] says whether the sender waits,
-//! gets its value back, or drops the oldest; a single group can be made lossy, and is told how many values it missed.
-//! A [memory queue](memory::Queue) is the same with one group, whose members take the values out.
+//! A [memory topic](memory) keeps the latest values of one type in a bounded ring. Every group receives every value, and
+//! the members of a group divide them. A consumer without a group acts as a group of one.
+//!
+//! [`OnFull`] sets the backpressure policy: a send to a full ring blocks, fails, or drops the oldest value. A lossy group
+//! applies no backpressure; it skips values and gets the count. A [memory queue](memory::Queue) has a single group, whose
+//! members take ownership of the values.
 //!
 //! ```
 //! # use headwater::{Broker, OnFull, memory::RecvError};
@@ -87,9 +89,9 @@
 //!
 //! let mut feed = ticks.producer()?;
 //! feed.send_batch(&mut vec![1, 2])?;
-//! assert_eq!(feed.send(3).unwrap_err().into_inner(), 3); // the workers hold it back
+//! assert_eq!(feed.send(3).unwrap_err().into_inner(), 3); // full: the workers have not read yet
 //! assert_eq!((workers[0].recv()?, workers[1].recv()?), (1, 2));
-//! feed.send(3)?; // the screen does not
+//! feed.send(3)?; // the lossy consumer applies no backpressure
 //! assert!(matches!(screen.recv(), Err(RecvError::Lagged(lagged)) if lagged.missed > 0));
 //!
 //! let jobs = broker.memory_queue::<Box<dyn Fn() -> u32 + Send>>("jobs").open_or_create()?;
@@ -99,11 +101,10 @@
 //! # }
 //! ```
 //!
-//! ## Topics
+//! ## Durable topics
 //!
-//! A durable topic has one or more partitions; each is a log of its own. Order holds within a partition, and records of
-//! one key go to one partition. What a topic was created with stays with it; a name and a limit are checked where they
-//! are given:
+//! A durable topic has one or more partitions, and each partition is an ordered log. Records with the same key go to the
+//! same partition. The topic's name and settings are validated when it is created, and are stored with it:
 //!
 //! ```
 //! # use headwater::{Broker, Error};
@@ -111,18 +112,18 @@
 //! let orders = broker.topic("orders").partitions(4).segment_bytes(16 << 20).create()?;
 //! assert_eq!(broker.topic("orders").open()?.id(), orders.id());
 //!
-//! let refusal = broker.topic("invoices").segment_bytes(1000).create().unwrap_err();
-//! assert_eq!(refusal.to_string(), "segment.bytes = 1000 is refused: 65536 to 1073741824 are allowed");
+//! let error = broker.topic("invoices").segment_bytes(1000).create().unwrap_err();
+//! assert_eq!(error.kind(), "invalid_config"); // the minimum is 64 KiB
 //! assert!(matches!(broker.topic("orders").create(), Err(Error::TopicExists { .. })));
 //! # Ok::<(), Error>(())
 //! ```
 //!
-//! ## Sending: one, many, or without waiting
+//! ## Producing
 //!
-//! [`send`](Producer::send) waits until its record is safe; [`send_batch`](Producer::send_batch) does that for many at
-//! once; [`send_nowait`](Producer::send_nowait) collects records for a few milliseconds, sends them together, and gives a
-//! [`Ticket`] for each, to be waited for, awaited, or dropped. A producer keeps its order whichever it uses. A refused
-//! record comes back:
+//! [`send`](Producer::send) blocks until one record is acknowledged, and [`send_batch`](Producer::send_batch) does so for
+//! many. [`send_nowait`](Producer::send_nowait) batches records for a few milliseconds. It returns a [`SendFuture`] that
+//! you can block on, await or drop. A producer preserves its order across all three methods. If a record is rejected, the
+//! error returns it:
 //!
 //! ```
 //! # use headwater::{Broker, Record};
@@ -132,23 +133,27 @@
 //! let mut producer = orders.producer()?;
 //! assert_eq!(producer.send(Record::new(b"a"))?.offset, 0);
 //! assert_eq!(producer.send_batch(&[Record::new(b"b"), Record::new(b"c")])?[1].offset, 2);
-//! let ticket = producer.send_nowait(Record::new(b"d"))?;
-//! assert_eq!(ticket.wait()?, 3);
+//! let pending = producer.send_nowait(Record::new(b"d"))?;
+//! assert_eq!(pending.wait()?, 3);
 //!
 //! let large = vec![0; 4096];
-//! let refused = producer.send(Record::new(&large)).unwrap_err();
-//! assert_eq!(refused.error.kind(), "record_too_large");
-//! assert_eq!(refused.into_inner().value_bytes(), Some(&large[..]));
+//! let rejected = producer.send(Record::new(&large)).unwrap_err();
+//! assert_eq!(rejected.error.kind(), "record_too_large");
+//! assert_eq!(rejected.into_inner().value_bytes(), Some(&large[..]));
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! ## What an ack means
+//! ## Durability
 //!
-//! [`Acks::Synced`], the default: on the disk, there after a power cut. Threads that wait share one sync.
-//! [`Acks::Appended`]: in the page cache, there after the death of the process; the disk has it within
-//! [`flush_interval`](TopicBuilder::flush_interval). [`Acks::Replicated`]: on the disks of most nodes of a cluster,
-//! there after the loss of a host; refused by a broker that is alone. There is no ack that means less.
+//! | Acks | A send succeeds when the record is | The record survives |
+//! |---|---|---|
+//! | [`Acks::Appended`] | in the page cache | a process crash |
+//! | [`Acks::Synced`] (default) | fsynced | power loss |
+//! | [`Acks::Replicated`] | fsynced on a quorum of a cluster | the loss of a minority of nodes |
+//!
+//! Concurrent sends share one fsync (group commit). With `Appended`, a background thread fsyncs within
+//! [`flush_interval`](TopicBuilder::flush_interval). A broker outside a cluster rejects `Replicated`.
 //!
 //! ```
 //! # use headwater::{Acks, Broker, Record};
@@ -159,10 +164,10 @@
 //! # Ok::<(), headwater::Error>(())
 //! ```
 //!
-//! ## Reading alone
+//! ## Consuming without a group
 //!
-//! A consumer without a group begins where it is told and keeps no positions; they are public, so that they can live
-//! in the same transaction as the work, in a database of your own. A slow one holds nobody back.
+//! A consumer without a group starts where you tell it to and commits nothing. You can store its positions in your own
+//! database, in the same transaction as your results. A slow consumer of a durable topic does not block producers.
 //!
 //! ```
 //! # use headwater::{Broker, Error, Record, Start};
@@ -172,19 +177,20 @@
 //! let mut reader = ticks.consumer(Start::Offset(1)).build()?;
 //! let (partition, position) = reader.positions().remove(0);
 //! assert_eq!((position, reader.lag()), (1, 1));
-//! assert_eq!(reader.poll(Duration::ZERO)?.expect("one is there").len(), 1);
+//! assert_eq!(reader.poll(Duration::ZERO)?.expect("one record").len(), 1);
 //!
 //! reader.seek(&partition, 0)?;
-//! assert_eq!(reader.poll(Duration::ZERO)?.expect("two are there").len(), 2);
+//! assert_eq!(reader.poll(Duration::ZERO)?.expect("two records").len(), 2);
 //! assert!(reader.poll(Duration::ZERO)?.is_none());
 //! assert!(matches!(reader.seek(&partition, 9), Err(Error::OffsetOutOfRange { first: 0, end: 2, .. })));
 //! # Ok::<(), Error>(())
 //! ```
 //!
-//! ## Reading for a group
+//! ## Consumer groups
 //!
-//! A group's position is committed when you say so, and never otherwise. Whoever comes next goes on there; what was lent
-//! and not committed is lent again. A group's members share its partitions: each is read by one of them at a time.
+//! The members of a group divide its partitions, and each partition has one owner at a time. There is no auto-commit. A
+//! partition's next owner starts at the committed offset, so it receives uncommitted records again. The consumer that
+//! polled those records moves past them, even if it drops the batch; call [`seek`](Consumer::seek) to reread them.
 //!
 //! ```
 //! # use headwater::{Broker, Error, Record, Start};
@@ -198,7 +204,7 @@
 //! first.poll(Duration::ZERO)?.expect("a").commit()?;
 //! let _not_committed = first.poll(Duration::ZERO)?.expect("b");
 //! let mut second = billing()?;
-//! assert!(second.poll(Duration::ZERO)?.is_none()); // the only partition is the first one's
+//! assert!(second.poll(Duration::ZERO)?.is_none()); // `first` owns the only partition
 //! drop(first);
 //!
 //! let batch = second.poll(Duration::ZERO)?.expect("b, again");
@@ -206,14 +212,14 @@
 //! # Ok::<(), Error>(())
 //! ```
 //!
-//! When members come and go, partitions move. [`poll_event`](Consumer::poll_event) tells a member what it has to give
-//! up, with the right to finish and commit that first. Who falls silent is evicted; its late commits are refused.
-//! [`Broker::group`] looks at a group from outside, and sets it to another place: see [`docs::consuming`].
+//! Partitions are rebalanced when members join or leave. [`poll_event`](Consumer::poll_event) reports revoked partitions,
+//! so that a member can finish and commit its work first. A member that stops polling is evicted, and its later commits
+//! fail. [`Broker::group`] describes, resets and deletes groups. See [`docs::consuming`].
 //!
-//! ## Jobs
+//! ## Work queues
 //!
-//! A [`Queue`] reads a topic as jobs: each is taken, and then acked, retried later or rejected by itself, so that one that
-//! fails holds up no other. What is given up becomes a dead letter. There is no second copy of the data.
+//! A [`Queue`] reads a topic as jobs, without copying the records. Workers ack, retry or reject each job individually, so a
+//! failing job does not block the others. Jobs that are rejected or run out of deliveries go to a dead-letter topic.
 //!
 //! ```
 //! # use headwater::{Broker, Error, Record};
@@ -227,23 +233,23 @@
 //! }
 //! assert_eq!(broker.topic("orders.dead").open()?.offsets(0)?, 0..1);
 //!
-//! let refused = broker.queue("printers").topic("orders").max_deliveries(5).build();
-//! assert!(matches!(refused, Err(Error::InvalidConfig { .. }))); // and then, where to?
+//! let rejected = broker.queue("printers").topic("orders").max_deliveries(5).build();
+//! assert!(matches!(rejected, Err(Error::InvalidConfig { .. }))); // `max_deliveries` needs a dead-letter topic
 //! # Ok::<(), Error>(())
 //! ```
 //!
-//! ## Once
+//! ## Idempotent and conditional sends
 //!
-//! A program that was killed cannot know what it had stored. An [`IdempotentProducer`] has a name that stays, each of its
-//! records a number that rises, and the log knows which it has. [`send_if_next_offset`](Producer::send_if_next_offset)
-//! is for those who decide by what they have read.
+//! An [`IdempotentProducer`] has a stable name, and you give each record an increasing sequence number. The log discards
+//! duplicates, so it is safe to resend after a crash. [`send_if_next_offset`](Producer::send_if_next_offset) appends only
+//! if the log still ends at the offset that you expect.
 //!
 //! ```
 //! # use headwater::{Broker, Error, Record};
 //! # fn main() -> headwater::Result<()> {
 //! # let broker = Broker::in_memory()?;
 //! let orders = broker.topic("orders").open_or_create()?;
-//! for _start_of_the_program in 0..2 {
+//! for _run in 0..2 {
 //!     let mut import = orders.producer_builder().build_idempotent("import")?;
 //!     for (line, text) in (1..).zip(["paid 19.90", "paid 4.50"]) {
 //!         import.send(line, Record::new(text))?;
@@ -251,18 +257,18 @@
 //! }
 //! assert_eq!(orders.offsets(0)?, 0..2);
 //!
-//! let refused = orders.producer()?.send_if_next_offset(0, 1, Record::new("decided by an old state")).unwrap_err();
-//! assert!(matches!(*refused.error, Error::UnexpectedOffset { expected: 1, end: 2, .. }));
+//! let rejected = orders.producer()?.send_if_next_offset(0, 1, Record::new("based on stale state")).unwrap_err();
+//! assert!(matches!(*rejected.error, Error::UnexpectedOffset { expected: 1, end: 2, .. }));
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! ## Keeping, and letting go
+//! ## Retention and compaction
 //!
-//! Records stay unless the topic's [`Retention`] says otherwise: by bytes, age, count, what all groups have passed, in
-//! any combination; the broker may have a [disk budget](BrokerBuilder::disk_budget) besides. Whole segments go, oldest
-//! first, by a thread that is there while there is something to do. With [`CleanupPolicy::Compact`] it keeps the last
-//! record of each key instead, for ever. Settings are altered while the topic is in use.
+//! Records are kept for ever by default. [`Retention`] deletes them by size, by age, by count, or once all groups have
+//! consumed them, and a [disk budget](BrokerBuilder::disk_budget) limits all topics together. A background thread deletes
+//! whole segments, oldest first. [`CleanupPolicy::Compact`] keeps the last record of each key instead. You can change the
+//! settings while a topic is in use.
 //!
 //! ```
 //! # use headwater::{Broker, Error, Record, Retention};
@@ -273,19 +279,37 @@
 //! orders.alter(|config| config.partitions = 2)?;
 //!
 //! orders.producer()?.send_batch(&[Record::new(b"a").partition(0), Record::new(b"b").partition(0)])?;
-//! assert_eq!(orders.delete_records_before(0, 1)?, 1); // or by hand
+//! assert_eq!(orders.delete_records_before(0, 1)?, 1); // manual deletion
 //! broker.delete_topic("orders")?;
 //! assert!(matches!(orders.offsets(0), Err(Error::TopicDeleted { .. })));
 //! # Ok::<(), Error>(())
 //! ```
 //!
-//! ## In tasks
+//! ## Async
 //!
-//! What can wait has a twin for tasks of any runtime: a [`Ticket`] is a future, and there are
-//! [`poll_async`](Consumer::poll_async), [`commit_async`](Batch::commit_async),
-//! [`flush_async`](Producer::flush_async) and [`close_async`](Broker::close_async); for memory topics
-//! [`send_async`](memory::Producer::send_async), [`recv_async`](memory::Consumer::recv_async) and others, which are
-//! cancel-safe.
+//! These calls have an async form, which works on any runtime. Each method's documentation says whether it is cancel-safe.
+//!
+//! | Type | Async calls |
+//! |---|---|
+//! | [`Producer`] | `send_nowait(record)?.await`, `flush_async` |
+//! | [`TypedProducer`] | `send_nowait(value)?.await`, `send_keyed_nowait(key, value)?.await` |
+//! | [`Consumer`] | `poll_async`, `poll_event_async`, `commit_offsets_async` |
+//! | [`TypedConsumer`] | `poll_async`, `poll_event_async` |
+//! | [`Batch`], [`TypedBatch`] | `commit_async` |
+//! | [`Revoked`] | `commit_async`, `commit_positions_async` |
+//! | [`Queue`], [`Delivery`] | `take_async`, `ack_all_async`; `ack_async` |
+//! | [`Broker`] | `close_async` |
+//! | `AtomicBatch` (feature `network`) | `send_async`, `Batch::commit_with_async` |
+//! | [`memory::Producer`] | `send_async`, `send_batch_async`, `send_slice_async`, `reserve_async` |
+//! | [`memory::Consumer`] | `recv_async`, `recv_batch_async`, `poll_async`, `poll_recv` |
+//! | [`memory::QueueConsumer`] | `take_async`, `take_batch_async`, `poll_take` |
+//!
+//! Every other call that waits blocks its thread, so run it in your runtime's `spawn_blocking`. That includes opening a
+//! broker, building a consumer or queue, administration, [`Producer::send_batch`], conditional and idempotent sends,
+//! [`Queue::take_batch`], [`Delivery::reject`] and [`Consumer::for_each_key`].
+//!
+//! The async calls read and write the page cache on the calling thread. `send_nowait` also blocks while the producer
+//! exceeds a quota, unless you set [`OnThrottle::Refuse`].
 //!
 //! ```
 //! # use headwater::{Broker, Record, Start};
@@ -317,86 +341,89 @@
 //! ticks.producer()?.send_async(101.5).await?;
 //! assert_eq!(screen.recv_async().await?, 101.5);
 //! # Ok::<(), headwater::Error>(())
-//! # }).expect("the task ends well");
+//! # }).expect("the task succeeds");
 //! ```
 //!
-//! ## When something goes wrong
+//! ## Errors
 //!
-//! There is one [`Error`]. Match on a variant where the program can act, ask a predicate where it only sorts, print it
-//! for people: it says what, where, and the way out. [`kind`](Error::kind) is one stable word for logs.
+//! Match on a variant of [`Error`] to handle a specific failure, or classify it with a method such as
+//! [`is_retriable`](Error::is_retriable). [`kind`](Error::kind) returns a stable identifier for logs and metrics. The
+//! message is meant for people, and its wording may change.
 //!
 //! ```
 //! # use headwater::Broker;
 //! # let broker = Broker::in_memory()?;
 //! let error = broker.topic("ordres").open().unwrap_err();
 //! assert_eq!((error.kind(), error.is_retriable()), ("unknown_topic", false));
-//! assert_eq!(error.to_string(), "there is no topic \"ordres\" here; `open_or_create` would make it");
 //! # Ok::<(), headwater::Error>(())
 //! ```
 //!
-//! A full disk is [`Error::StorageFull`], and sends work again once there is space. After a failed sync the partition
-//! is [`Error::Fenced`] until it was opened anew. Stored bytes that are not what was written are [`Error::Damaged`], or
-//! passed over and counted where the broker was opened with [`OnDamage::Skip`].
+//! | Failure | Error | Recovery |
+//! |---|---|---|
+//! | Full disk | [`Error::StorageFull`] | Sends succeed again once there is space. |
+//! | Failed fsync | [`Error::Fenced`] | The partition rejects writes until it is reopened. |
+//! | Corrupt data | [`Error::Damaged`] | Seek past it, or open the broker with [`OnCorruption::Skip`] to skip and count it. |
 //!
-//! ## Closing, dropping, crashing
+//! ## Shutdown and recovery
 //!
-//! Dropping never blocks and loses nothing that was acked. [`Broker::close`] sends what is held back, syncs, and says
-//! within its timeout what it could not do; memory topics are closed with it, and what is in them can still be read.
-//! After a crash, [`Topic::recovery`] tells how the last session ended:
+//! Dropping a broker never blocks and loses no acknowledged record. [`Broker::close`] sends buffered records, fsyncs, and
+//! returns an error if that fails or exceeds its timeout. It also closes the memory topics, whose remaining values stay
+//! readable. After reopening, [`Topic::recovery`] reports how each partition was last shut down:
 //!
 //! ```
-//! # use headwater::{Acks, Broker, Ended, Record, fs::Simulated};
+//! # use headwater::{Acks, Broker, Record, ShutdownKind, fs::Simulated};
 //! # let machine = Simulated::new(1);
 //! # let open = |machine: &Simulated| Broker::builder().fs(machine.clone()).data_dir("/data").open();
 //! let broker = open(&machine)?;
 //! let orders = broker.topic("orders").open_or_create()?;
 //! orders.producer()?.send(Record::new(b"synced"))?;
 //!
-//! let orders = open(&machine.crash(7))?.topic("orders").open()?; // the power was cut
+//! let orders = open(&machine.crash(7))?.topic("orders").open()?; // simulated power loss
 //! let report = orders.recovery().next().expect("one partition");
-//! assert_eq!((report.ended, report.end_offset), (Ended::MachineDied, 1));
+//! assert_eq!((report.ended, report.end_offset), (ShutdownKind::MachineDied, 1));
 //! # Ok::<(), headwater::Error>(())
 //! ```
 //!
-//! ## In tests
+//! ## Testing
 //!
-//! [`Broker::in_memory`] is the same broker without a directory. [`time::Clock::manual`] stands still until it is moved.
-//! [`fs::Simulated`] is a machine whose power can be cut and whose disk can fail, on demand and by seed.
+//! [`Broker::in_memory`] creates a broker without a directory. [`time::Clock::manual`] is a clock that moves only when you
+//! advance it. [`fs::Simulated`] is a file system that simulates power loss and disk faults, on demand or from a seed.
 //!
 //! # Features
 //!
-//! They add, and change nothing that is there without them. None is on by default.
+//! All features are additive, and none is enabled by default.
 //!
-//! - `stream`: [`memory::Consumer`] is a `futures_core::Stream`. Brings the crate `futures-core`.
-//! - `compression`: reads records that Kafka's clients have compressed with gzip, snappy, lz4 or zstd. Brings `flate2`,
-//!   `snap`, `lz4_flex` and `ruzstd`, which are Rust alone.
-//! - `json`, `postcard`: `codec::Json` and `codec::Postcard`, for [typed topics](TypedTopic) of what serde knows. They
-//!   bring `serde`, and `serde_json` or `postcard`.
-//! - `metrics`: `Broker::record_metrics`, for whatever exporter of the crate `metrics` the program has.
-//! - `tracing`: events and spans of the crate `tracing`, at the few places where somebody would look for a reason.
-//! - `network`: `Broker::listen`, a port for Kafka clients of any language (`docs::kafka`); `Broker::observe`, one for
-//!   monitoring; `Cluster`, several processes as one broker (`docs::cluster`). Brings `compression`, `openraft`, what
-//!   passwords are hashed with, and the runtime `tokio`, which starts with the first port or node.
-//! - `dashboard`: `Broker::dashboard`, a live page for browsers: topics, records, groups, rates. Brings `network`, `json`
-//!   and `form_urlencoded`.
-//! - `tls`: `Tls`, certificates for connections over a network. Brings `network`, `tokio-rustls` and `ring`, whose
-//!   cryptography is partly assembly and C: the only feature that needs a C compiler.
-//! - `cli`: the program `headwater`, the broker as a daemon and commands for topics, groups and files;
-//!   `docs::command_line` tells all. Brings `dashboard`, and crates that only the program uses.
+//! | Feature | Adds | Main dependencies |
+//! |---|---|---|
+//! | `stream` | `futures_core::Stream` for the consumers of memory topics and queues | `futures-core` |
+//! | `compression` | Reading batches that Kafka clients compressed with gzip, snappy, lz4 or zstd | `flate2`, `snap`, `lz4_flex`, `ruzstd` |
+//! | `json`, `postcard` | `codec::Json` and `codec::Postcard`, for [typed topics](TypedTopic) | `serde`, and `serde_json` or `postcard` |
+//! | `metrics` | `Broker::record_metrics`, which reports to the application's `metrics` recorder | `metrics` |
+//! | `tracing` | Diagnostic events and spans | `tracing` |
+//! | `network` | The Kafka listener (`Broker::listen`), Prometheus metrics (`Broker::serve_metrics`) and clusters (`ClusterConfig`). Enables `compression` | `tokio`, `openraft`, hashes for SCRAM |
+//! | `dashboard` | A web dashboard (`Broker::dashboard`). Enables `network` and `json` | `form_urlencoded` |
+//! | `tls` | TLS for listeners and clusters (`Tls`). Enables `network` | `tokio-rustls`, `ring` |
+//! | `cli` | The `headwater` command. Enables `dashboard` | `clap` and others that only the command uses |
+//!
+//! With `network`, the first listener or cluster node starts a tokio runtime on its own threads. Only `tls` needs a C
+//! compiler, for `ring`.
 //!
 //! # Platforms
 //!
-//! Rust 1.95 or newer, no C but for `tls`. Tested and tuned on Linux; macOS and Windows compile with plainer means, and nobody has
-//! proven the promises there.
+//! Headwater needs Rust 1.95 or newer. It is tested and tuned on 64-bit little-endian Linux. It compiles on macOS and
+//! Windows with portable fallbacks, but the guarantees are untested there.
 //!
-//! # Where to read on
+//! # Further reading
 //!
-//! [`docs`]: [consuming and keeping](docs::consuming), [running a broker](docs::operations), [architecture](docs::architecture),
-//! [life of a record](docs::life_of_a_record), [guarantees](docs::guarantees), [how fast](docs::performance),
-//! [format on disk](mod@docs::format), [glossary](docs::glossary).
+//! The [`docs`] module is the manual. Start with [consuming and retention](docs::consuming), the
+//! [guarantees](docs::guarantees) and [operations](docs::operations). It also has the [performance figures](docs::performance),
+//! the [architecture](docs::architecture), the [on-disk format](mod@docs::format) and a [glossary](docs::glossary).
 // The library reaches files, clocks and sockets only through the abstractions that clippy.toml names. Tests, benches and
 // examples may use `std` directly.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+// The core contains the parts that serve Kafka clients and cluster nodes even without the feature `network`, so that it
+// needs few feature gates. The build with that feature still reports code that is really dead.
+#![cfg_attr(not(feature = "network"), allow(dead_code))]
 
 // The layers, from the bottom up. A module imports only from those declared before it; tests/tidy.rs checks this.
 #[macro_use]
@@ -434,8 +461,8 @@ pub use broker::auth::{
     Acl, Action, Authorizer, NameMatch, Operation, Permission, Principal, Resource, ResourceKind, ResourcePattern,
 };
 pub use broker::backup::BackupReport;
-pub use broker::extensions::ClientSnapshot;
 pub use broker::group::state_machine::GroupState;
+pub use broker::listener_stats::ClientSnapshot;
 pub use broker::state_store::acls::Acls;
 pub use broker::topic::maintenance::Housekept;
 pub use broker::{Broker, BrokerBuilder};
@@ -447,36 +474,24 @@ pub use common::config::{
     Visibility, WaitStrategy,
 };
 pub use common::error::{Damage, Error, Result};
+pub use common::metrics::{PartitionMetrics, PortMetrics};
 pub use log::alert::{Alert, GroupLimit};
 pub use log::isolation::IsolationLevel;
 #[cfg(feature = "tls")]
 pub use net::security::tls::{ClientAuth, Tls};
-pub use platform::counter::{PartitionMetrics, PortMetrics};
 // Used by the CLI. Not a stable API.
 pub use clients::inspect;
-#[cfg(feature = "network")]
-pub use cluster::{Cluster, ClusterHandle, ClusterStatus, MemberStatus, NodeBuilder, ShardStatus, VisitorBuilder};
 pub use common::{codec, config};
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub use kafka::client;
-#[cfg(feature = "network")]
-pub use kafka::fault;
-#[cfg(feature = "network")]
-pub use net::security::sasl::{Sasl, SaslMechanism};
-#[cfg(feature = "network")]
-pub use net::security::users::{User, Users};
 pub use platform::{fs, time};
-#[cfg(feature = "network")]
-pub use server::{MetricsPort, Port, PortBuilder};
 // Used by tests/cluster to run simulated nodes. Not a stable API.
 pub use broker::auth::quota::{Quota, QuotaEntity};
 pub use broker::partition::producer_state::state::SEQUENCE_HEADER;
 pub use broker::state_store::quotas::Quotas;
 pub use broker::topic::builder::TopicBuilder;
 pub use broker::topic::handle::Topic;
-#[cfg(feature = "network")]
-pub use clients::producer::atomic::{AtomicBatch, AtomicBatchError};
 pub use clients::producer::{
     IdempotentProducer, KeyPartitioner, Partitioner, Producer, ProducerBuilder, RecordMetadata, SendBatchError, Stored,
     Ticket,
@@ -497,3 +512,13 @@ pub use monitoring::{
 };
 pub use storage::recovery::{Ended, RecoveryReport, TornTail};
 pub use storage::truncation::QuarantinedTail;
+
+#[cfg(feature = "network")]
+pub use {
+    clients::producer::atomic::{AtomicBatch, AtomicBatchError},
+    cluster::{Cluster, ClusterHandle, ClusterStatus, MemberStatus, NodeBuilder, ShardStatus, VisitorBuilder},
+    kafka::fault,
+    net::security::sasl::{Sasl, SaslMechanism},
+    net::security::users::{User, Users},
+    server::{MetricsPort, Port, PortBuilder},
+};

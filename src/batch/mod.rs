@@ -22,7 +22,6 @@ pub(crate) mod header;
 pub(crate) mod encode;
 pub(crate) mod decode;
 pub(crate) mod compression;
-#[cfg(feature = "network")]
 pub(crate) mod validate;
 pub(crate) mod txn_marker;
 pub(crate) mod numbering;

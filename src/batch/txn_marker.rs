@@ -5,15 +5,11 @@
 //! Its record is for clients that read committed records only, and is nobody's record: readers here pass over it.
 
 use crate::batch::decode::BatchView;
-#[cfg(feature = "network")]
 use crate::batch::encode::{BatchBuilder, ProducerStamp};
 use crate::batch::header::HEADER_LEN;
-#[cfg(feature = "network")]
 use crate::batch::header::{ATTRIBUTES_AT, CONTROL_BIT, CRC_AT, TRANSACTIONAL_BIT, crc_of, put_field};
 use crate::batch::varint::Reader;
-#[cfg(feature = "network")]
 use crate::common::record::Record;
-#[cfg(feature = "network")]
 use crate::common::types::Timestamp;
 
 /// How a transaction ended.
@@ -24,11 +20,9 @@ pub(crate) enum Outcome {
 }
 
 /// No search by time is to find it.
-#[cfg(feature = "network")]
 const NO_TIMESTAMP: Timestamp = Timestamp(-1);
 
 /// The batch that ends a producer's transaction. `coordinator` is the election of who has decided, 0 where it is alone.
-#[cfg(feature = "network")]
 pub(crate) fn marker(producer_id: i64, epoch: i16, coordinator: i32, outcome: Outcome) -> Vec<u8> {
     // Version 0 of key and value.
     let key = [0, 0, 0, outcome as u8];
@@ -45,7 +39,6 @@ pub(crate) fn marker(producer_id: i64, epoch: i16, coordinator: i32, outcome: Ou
 
 /// Who has decided, as a marker says. Its record is nobody's, so it is read from its end: the value's last four bytes, and a
 /// count of no headers.
-#[cfg(feature = "network")]
 pub(crate) fn coordinator_of(marker: &BatchView<'_>) -> i32 {
     marker.bytes().last_chunk().map_or(0, |[word @ .., _headers]: &[u8; 5]| i32::from_be_bytes(*word))
 }

@@ -5,20 +5,20 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use super::Broker;
 use crate::broker::auth::authorizer::{Authorizer, Guard, GuardSpec, Strictness};
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::quota::Limiter;
 use crate::broker::backup::{Backup, BackupReport};
 use crate::broker::group::Groups;
+use crate::broker::handle::Broker;
 use crate::broker::partition;
 use crate::broker::partition::producer_state::ids::ProducerIds;
 use crate::broker::state_store::acls::Rulebook;
 use crate::broker::state_store::quotas::Tariff;
 use crate::broker::state_store::table::Ledger;
+use crate::broker::topic::context::{Home, is_members};
 use crate::broker::topic::data_dir::{self, LOCK, TOPICS};
-use crate::broker::topic::handle::{Home, is_members};
 use crate::broker::topic::maintenance::Housekeeper;
 use crate::broker::topic::registry::{Policy, Registry};
 use crate::common::config::{COMPACTION_MEMORY_DEFAULT, OnDamage, TopicConfig};
@@ -36,10 +36,8 @@ const MIN_FREE_DEFAULT: u64 = 64 << 20;
 /// Topics that a broker may have unless it is told otherwise.
 const TOPICS_MAX_DEFAULT: usize = 10_000;
 /// What clients' requests may take, in bytes; Kafka has no limit.
-#[cfg(feature = "network")]
 const REQUEST_MEMORY_DEFAULT: usize = 512 << 20;
 /// What the largest of those may have that are not counted.
-#[cfg(feature = "network")]
 const REQUEST_MEMORY_MIN: usize = 64 << 10;
 /// Kafka's is 5 minutes, for logs that nobody waits to see bounded.
 const HOUSEKEEPING_INTERVAL_DEFAULT: Duration = Duration::from_secs(30);
@@ -60,7 +58,6 @@ impl Broker {
             housekeeping_interval: HOUSEKEEPING_INTERVAL_DEFAULT,
             offsets_retention: OFFSETS_RETENTION_DEFAULT,
             compaction_memory: COMPACTION_MEMORY_DEFAULT,
-            #[cfg(feature = "network")]
             request_memory: REQUEST_MEMORY_DEFAULT,
             policy: Policy { topics_max: TOPICS_MAX_DEFAULT, on_demand: None },
             guard: GuardSpec::default(),
@@ -84,7 +81,6 @@ pub struct BrokerBuilder {
     housekeeping_interval: Duration,
     offsets_retention: Duration,
     compaction_memory: usize,
-    #[cfg(feature = "network")]
     request_memory: usize,
     policy: Policy,
     guard: GuardSpec,
@@ -273,7 +269,6 @@ impl BrokerBuilder {
     }
 
     /// Lets the directory be that of a cluster's member: whoever opens it goes on as a node.
-    #[cfg(feature = "network")]
     pub(crate) fn for_node(mut self) -> Self {
         self.is_node = true;
         self
@@ -319,7 +314,6 @@ impl BrokerBuilder {
             housekeeping_interval,
             offsets_retention,
             compaction_memory,
-            #[cfg(feature = "network")]
             request_memory,
             policy,
             guard,
@@ -375,12 +369,11 @@ impl BrokerBuilder {
             clock,
             on_damage,
             min_free,
-            #[cfg(feature = "network")]
             request_memory,
             guard: Arc::new(Guard::new(guard)),
             limiter,
             workers: Workers::new(),
-            lingerer: Arc::new(partition::lingerer()),
+            lingerer: Arc::new(partition::linger::lingerer()),
             closer: Worker::new("headwater-close", |close: Box<dyn FnOnce() + Send>| close()),
             is_closed: AtomicBool::new(false),
             lock: Mutex::new(Some(lock)),
@@ -398,14 +391,10 @@ impl BrokerBuilder {
             quotas,
             groups,
             memory: Arc::default(),
-            queues: Arc::default(),
-            #[cfg(feature = "network")]
-            users: Arc::default(),
-            #[cfg(feature = "network")]
-            transactions: Arc::default(),
+            extensions: Arc::default(),
             closing: Arc::default(),
             ports: Arc::default(),
-            attachment: Arc::default(),
+            services: Arc::default(),
             backup_fs,
         };
         #[cfg(feature = "network")]

@@ -1,86 +1,83 @@
-//! What runs for a broker beside its threads, and ends with it.
+//! A map with one value per type, through which upper layers attach their state and services to a broker.
 
 use std::any::Any;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::broker::auth::principal::Principal;
-use crate::platform::counter::PortMetrics;
 use crate::platform::sync::plain::Mutex;
 
-/// What runs for a broker, and ends with it.
+/// A background service that stops with the broker.
 pub(crate) trait Attached: Any + Send + Sync {
-    /// Called when the broker begins to close, and when its last clone is dropped. It must not wait.
+    /// Signals the service to stop. Called when the broker starts to close, and when its last clone is dropped. It must
+    /// not block.
     fn end(&self);
-    /// Called when the broker closes, after everything held back was submitted and before any partition closes: waits
-    /// until what still writes to them is done.
-    #[cfg(feature = "network")]
+    /// Waits until the service has finished writing to partitions. Called when a cluster node closes, after producers
+    /// have submitted their pending batches and before any partition is closed.
     fn settle(&self) {}
-    /// Called when the broker is closed or dropped but for this: waits until it has ended, or for a moment.
+    /// Waits briefly until the service has stopped. This is the last call, after the broker has closed or was dropped.
     fn wait_ended(&self);
 }
 
-/// A port for Kafka's clients, as those see it who ask how it stands.
-pub(crate) trait PortGauge: Send + Sync {
-    /// `None` once it was closed.
-    fn read(&self) -> Option<PortMetrics>;
-    /// Who is connected, in no order.
-    fn clients(&self) -> Vec<ClientSnapshot>;
-}
-
-/// A client that was connected to a port, in a [`PortSnapshot`](crate::PortSnapshot).
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-#[cfg_attr(feature = "json", derive(serde::Serialize))]
-#[non_exhaustive]
-pub struct ClientSnapshot {
-    /// What it called itself last; empty where it had not said. Anybody may say anything.
-    #[doc(alias = "client.id")]
-    pub client_id: String,
-    /// Who it had proven to be, or `User:ANONYMOUS`.
-    pub principal: Principal,
-    /// Where it was.
-    pub addr: SocketAddr,
-}
-
-/// What is attached to one broker.
+/// A map with at most one value of each type. Values that are services are stopped when the map is dropped.
+///
+/// A value is created under the map's lock, so its constructor must not use the same map.
 #[derive(Default)]
-pub(crate) struct Attachment(Mutex<Vec<Arc<dyn Attached>>>);
+pub(crate) struct Extensions(Mutex<Vec<Extension>>);
 
-fn downcast<T: Attached>(attached: &Arc<dyn Attached>) -> Option<Arc<T>> {
-    let attached: Arc<dyn Any + Send + Sync> = Arc::clone(attached) as _;
-    Arc::downcast(attached).ok()
+struct Extension {
+    value: Arc<dyn Any + Send + Sync>,
+    /// The same value, if it needs a shutdown.
+    service: Option<Arc<dyn Attached>>,
 }
 
-impl Attachment {
-    /// The one of its type, made by whoever comes first.
-    pub(crate) fn one<T: Attached>(&self, make: impl FnOnce() -> T) -> Arc<T> {
+impl Extensions {
+    /// Returns the value of type `T`, creating it on the first call.
+    pub(crate) fn get_or_insert<T: Any + Send + Sync>(&self, create: impl FnOnce() -> T) -> Arc<T> {
+        self.entry(create, |_| None)
+    }
+
+    /// Returns the service of type `T`, starting it on the first call.
+    pub(crate) fn get_or_start<T: Attached>(&self, start: impl FnOnce() -> T) -> Arc<T> {
+        self.entry(start, |value| Some(Arc::clone(value) as _))
+    }
+
+    pub(crate) fn get<T: Any + Send + Sync>(&self) -> Option<Arc<T>> {
+        find(&self.0.lock())
+    }
+
+    /// Returns all services, in the order in which they were started.
+    pub(crate) fn services(&self) -> Vec<Arc<dyn Attached>> {
+        self.0.lock().iter().filter_map(|extension| extension.service.clone()).collect()
+    }
+
+    /// Signals all services to stop, without waiting for them.
+    pub(crate) fn stop_services(&self) {
+        self.services().iter().for_each(|service| service.end());
+    }
+
+    fn entry<T: Any + Send + Sync>(
+        &self,
+        create: impl FnOnce() -> T,
+        service: impl FnOnce(&Arc<T>) -> Option<Arc<dyn Attached>>,
+    ) -> Arc<T> {
         let mut all = self.0.lock();
-        all.iter().find_map(downcast).unwrap_or_else(|| {
-            let made = Arc::new(make());
-            all.push(Arc::clone(&made) as Arc<dyn Attached>);
-            made
+        find(&all).unwrap_or_else(|| {
+            let value = Arc::new(create());
+            all.push(Extension { service: service(&value), value: Arc::clone(&value) as _ });
+            value
         })
     }
-
-    /// The same, if there is one.
-    #[cfg(feature = "network")]
-    pub(crate) fn find<T: Attached>(&self) -> Option<Arc<T>> {
-        self.0.lock().iter().find_map(downcast)
-    }
-
-    pub(crate) fn all(&self) -> Vec<Arc<dyn Attached>> {
-        self.0.lock().clone()
-    }
-
-    pub(crate) fn end(&self) {
-        self.all().iter().for_each(|attached| attached.end());
-    }
 }
 
-impl Drop for Attachment {
-    /// Waits for a moment: whoever drops a broker and opens its directory again is not to find it locked.
+fn find<T: Any + Send + Sync>(all: &[Extension]) -> Option<Arc<T>> {
+    let extension = all.iter().find(|extension| extension.value.is::<T>())?;
+    Arc::clone(&extension.value).downcast().ok()
+}
+
+impl Drop for Extensions {
+    /// Waits briefly for the services, so that an application can drop a broker and reopen its directory without finding
+    /// it locked.
     fn drop(&mut self) {
-        self.end();
-        self.all().iter().for_each(|attached| attached.wait_ended());
+        self.stop_services();
+        self.services().iter().for_each(|service| service.wait_ended());
     }
 }

@@ -7,10 +7,10 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
-use crate::broker::Broker;
 use crate::broker::extensions::Attached;
 use crate::broker::group::Groups;
 use crate::broker::group::offsets::OFFSETS_TOPIC;
+use crate::broker::handle::Broker;
 use crate::broker::state_store::changelog::Journal;
 use crate::broker::topic::maintenance::{Loader, has_cleanup};
 use crate::broker::topic::metadata::Entry;

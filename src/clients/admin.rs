@@ -74,7 +74,7 @@ pub struct GroupMember {
     pub partitions: Vec<TopicPartition>,
     /// How long ago it polled, no time while it waits in a poll; `None` for a static member whose place is kept while
     /// it is away.
-    #[cfg_attr(feature = "json", serde(serialize_with = "crate::platform::counter::seconds"))]
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::common::metrics::seconds"))]
     pub idle: Option<Duration>,
 }
 
@@ -412,7 +412,6 @@ impl GroupHandle {
     ///
     /// # Errors
     /// As [`set_offsets`](Self::set_offsets).
-    #[cfg(feature = "network")]
     pub(crate) fn rewind_to_ends(&self) -> Result<()> {
         let offsets = self.offsets()?;
         if let Some(queues) = table_if_any(&self.broker, &self.name)? {

@@ -51,7 +51,8 @@ use crate::storage::file_name::partition_dir;
 use crate::storage::frame::{Frame, HEAD_LEN};
 use crate::storage::recovery::{OFFSETS_MAX, TornTail};
 use crate::storage::scanner::{Window, has_bytes};
-use crate::storage::segment::{Compacted, FIRST_FRAME, Header, NoHeader, Span, VERSION_SUPPORTED};
+use crate::storage::segment::header::{Compacted, Header, NoHeader, VERSION_SUPPORTED};
+use crate::storage::segment::{FIRST_FRAME, Span};
 
 /// A broker's directory, and the topics that it lists.
 #[derive(Debug)]
@@ -143,7 +144,6 @@ impl Directory {
     }
 
     /// Returns the file system and the path of the directory.
-    #[cfg(feature = "network")]
     pub(crate) fn location(&self) -> (&dyn Fs, &Path) {
         (&*self.fs, &self.dir)
     }

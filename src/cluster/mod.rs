@@ -245,7 +245,7 @@ impl Running {
         let node = Node::open(broker, cluster, peers)?;
         let producers = Arc::new(Producers::new(broker.registry()));
         let keeper: Weak<Producers> = Arc::downgrade(&producers);
-        broker.registry().home().producer_ids.set_keeper(keeper);
+        broker.cluster_hooks().set_producer_ids(keeper);
         let crew = Crew::new();
         let service = Arc::new(Answering(Arc::clone(&node)));
         crew.spawn(serve(acceptor, service, security, Limits::default()));
@@ -263,7 +263,7 @@ impl Running {
     /// Has it run as long as the broker does, and speak for its consumers.
     pub(crate) fn attach(self, broker: &Broker) {
         let carrier: Weak<Self> = Arc::downgrade(&broker.attached(|| self));
-        broker.all_groups().set_carrier(carrier);
+        broker.cluster_hooks().set_group_transport(carrier);
     }
 }
 

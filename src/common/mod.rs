@@ -5,5 +5,7 @@ pub(crate) mod seeded_bugs;
 pub(crate) mod types;
 pub(crate) mod error;
 pub(crate) mod record;
+pub(crate) mod metrics;
+pub(crate) mod byte_reader;
 pub mod codec;
 pub mod config;

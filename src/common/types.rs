@@ -158,8 +158,7 @@ pub type Offset = u64;
 
 /// Milliseconds since 1970-01-01 UTC, as Kafka keeps time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-#[cfg_attr(any(feature = "json", feature = "network"), derive(serde::Serialize))]
-#[cfg_attr(feature = "network", derive(serde::Deserialize))]
+#[cfg_attr(any(feature = "json", feature = "network"), derive(serde::Serialize, serde::Deserialize))]
 pub struct Timestamp(pub i64);
 
 impl Timestamp {

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use crate::common::metrics::PartitionMetrics;
 use crate::common::types::TopicName;
-use crate::platform::counter::PartitionMetrics;
 
 /// The sampling interval.
 pub(super) const STEP: Duration = Duration::from_secs(2);

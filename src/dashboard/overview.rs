@@ -6,15 +6,15 @@ use std::net::SocketAddr;
 use serde::Serialize;
 
 use crate::broker::Broker;
-use crate::broker::extensions::ClientSnapshot;
+use crate::broker::listener_stats::ClientSnapshot;
 use crate::cluster::{ClusterStatus, MemberStatus, ShardStatus};
 use crate::common::error::Result;
+use crate::common::metrics::PortMetrics;
 use crate::common::types::Timestamp;
 use crate::dashboard::history::{self, STEP};
 use crate::dashboard::topics::Size;
 use crate::dashboard::{Dashboard, sampler};
 use crate::monitoring::{DiskSnapshot, MemoryTopicSnapshot, QueueSnapshot};
-use crate::platform::counter::PortMetrics;
 
 /// The maximum number of clients, queues and memory topics listed in the overview.
 const ROWS_MAX: usize = 50;

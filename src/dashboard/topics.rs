@@ -9,12 +9,12 @@ use serde::Serialize;
 
 use crate::broker::Broker;
 use crate::common::error::{Error, Result};
+use crate::common::metrics::PartitionMetrics;
 use crate::common::types::{Offset, PartitionId, TopicName, is_internal};
 use crate::dashboard::Dashboard;
 use crate::dashboard::history::{self, History};
 use crate::dashboard::query::{Question, page, refused};
 use crate::monitoring::{PartitionSnapshot, TopicSnapshot};
-use crate::platform::counter::PartitionMetrics;
 use crate::platform::time::Deadline;
 
 /// The time that one request may spend opening topics to get their sizes. Later requests open the remaining ones.

@@ -13,9 +13,10 @@ use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
-use super::context::{Served, Session};
+use super::context::Session;
 use super::leader_view::Strikes;
 use super::resolve::topic_of;
+use crate::kafka::context::server_state::Served;
 use crate::kafka::handlers::error_response::{Concerned, Refuse};
 use crate::kafka::handlers::{
     classic_group, consumer_group, fetch, framed, init_producer_id, list_offsets, metadata, not_coordinator,

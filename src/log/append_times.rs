@@ -15,6 +15,7 @@ use std::ops::Range;
 use crate::batch::BatchView;
 use crate::common::types::{Offset, Timestamp};
 use crate::log::{Log, LogSpec};
+use crate::platform::fs::replace::StagedFile;
 use crate::platform::sync::plain::Mutex;
 use crate::storage::segment::Segment;
 
@@ -164,14 +165,9 @@ impl Log {
         let check_owned =
             || if self.segments.is_abandoned() { Err(io::Error::other("the log is closed")) } else { Ok(()) };
         check_owned()?;
-        let new = dir.join(FILE_NEW);
-        let _ = fs.remove(&new);
-        let file = fs.create(&new)?;
-        file.write_at(print(entries).as_bytes(), 0)?;
-        file.sync_data()?;
+        let staged = StagedFile::write(&**fs, dir, FILE_NEW, print(entries).as_bytes())?;
         check_owned()?;
-        fs.rename(&new, &dir.join(FILE))?;
-        fs.sync_dir(dir)
+        staged.commit(&dir.join(FILE))
     }
 }
 

@@ -100,7 +100,6 @@ impl Fetched {
     }
 
     /// What is committed of its segment by now, to be lent to whoever writes the batch elsewhere.
-    #[cfg(feature = "network")]
     pub(crate) fn committed(&self) -> Committed {
         match &self.body {
             Body::Mapped(segment, _) => Committed(Body::Mapped(Arc::clone(segment), 0..segment.committed())),
@@ -109,7 +108,6 @@ impl Fetched {
     }
 
     /// Where the batch lies in there, if it does.
-    #[cfg(feature = "network")]
     pub(crate) fn range_in(&self, committed: &Committed) -> Option<Range<usize>> {
         match (&self.body, &committed.0) {
             (Body::Mapped(segment, bytes), Body::Mapped(lent, committed)) => {
@@ -139,11 +137,9 @@ impl Fetched {
 
 /// The bytes of a segment from its beginning to what was committed at some time: they change no more, and stay mapped
 /// for as long as this lives. Or a batch that another host has sent.
-#[cfg(feature = "network")]
 #[derive(Debug)]
 pub(crate) struct Committed(Body);
 
-#[cfg(feature = "network")]
 impl AsRef<[u8]> for Committed {
     fn as_ref(&self) -> &[u8] {
         match &self.0 {

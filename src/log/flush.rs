@@ -107,7 +107,7 @@ struct Journal {
     sync_due: Option<Duration>,
     /// This boot's id, once it has been read.
     boot_id: Option<u128>,
-    /// The [frozen](crate::storage::segment::Tail::is_frozen) segment that recovery left, by base offset.
+    /// The [frozen](crate::storage::segment::writer::Tail::is_frozen) segment that recovery left, by base offset.
     frozen: Option<Offset>,
     /// Whether the control file says, durably, that the log is open: it must, before the first append.
     is_marked_open: bool,
@@ -589,7 +589,6 @@ impl Flush {
     }
 
     /// Lets go of the segments of a log that has ended, once a sync that is under way is done with them.
-    #[cfg(feature = "network")]
     pub(crate) fn release_segments(&self) {
         let mut state = self.state.lock();
         while state.is_led {

@@ -10,20 +10,18 @@ pub(crate) mod alert;
 pub(crate) mod config;
 pub(crate) mod disk_budget;
 pub(crate) mod failure;
-#[cfg_attr(not(feature = "network"), allow(dead_code, reason = "other hosts come with the network"))]
 pub(crate) mod repair_queue;
 pub(crate) mod append_times;
 pub(crate) mod segments;
 pub(crate) mod sync_retry;
 pub(crate) mod flush;
+pub(crate) mod until_durable;
 pub(crate) mod writer;
-#[cfg_attr(not(feature = "network"), allow(dead_code, reason = "other hosts come with the network"))]
 pub(crate) mod proxy;
 pub(crate) mod cursor;
 pub(crate) mod retention;
 pub(crate) mod compaction;
 pub(crate) mod replacement;
-#[cfg(feature = "network")]
 pub(crate) mod repair;
 pub(crate) mod isolation;
 
@@ -56,7 +54,8 @@ use crate::platform::worker::Worker;
 use crate::storage::control_file::Owner;
 use crate::storage::quarantine::Quarantine;
 use crate::storage::recovery::{self, Ended, RecoveryReport, Site};
-use crate::storage::segment::{FIRST_FRAME, SegmentWriter};
+use crate::storage::segment::FIRST_FRAME;
+use crate::storage::segment::writer::SegmentWriter;
 
 pub(crate) use cursor::{Cursor, Fetched};
 
@@ -452,7 +451,6 @@ impl Log {
     }
 
     /// The first of the visible records that have the latest timestamp, with it.
-    #[cfg(feature = "network")]
     pub(crate) fn latest_record(self: &Arc<Self>, visible: Offset) -> Result<Option<(Offset, Timestamp)>> {
         let mut latest = None;
         for base in self.segments.bases() {
@@ -473,7 +471,6 @@ impl Log {
     }
 
     /// The latest timestamp of some records.
-    #[cfg(feature = "network")]
     fn latest_within(self: &Arc<Self>, offsets: Range<Offset>) -> Result<Option<Timestamp>> {
         let mut latest = None;
         let mut cursor = Cursor::new(Arc::clone(self), offsets.start);

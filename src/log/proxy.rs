@@ -8,7 +8,6 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-#[cfg(feature = "network")]
 use crate::batch::{BatchError, BatchView, Compression};
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
@@ -121,7 +120,6 @@ pub(crate) struct Received {
     pub(crate) is_compressed: bool,
 }
 
-#[cfg(feature = "network")]
 impl Received {
     /// Checks that a batch is what was written.
     ///
@@ -196,7 +194,6 @@ impl Drop for Reader {
 }
 
 /// The end of whoever fetches.
-#[cfg(feature = "network")]
 impl Feed {
     /// Waits until there is room for more; from where on. `None` once nobody reads any more.
     pub(crate) async fn until_room(&self) -> Option<Offset> {
@@ -242,7 +239,7 @@ impl Feed {
     }
 }
 
-#[cfg(all(test, feature = "network"))]
+#[cfg(test)]
 mod tests {
     //! A reader that does not read, and memory that fills with what was sent to it.
 

@@ -8,11 +8,9 @@ use std::sync::Arc;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::log::proxy::Remote;
-#[cfg(feature = "network")]
 use crate::log::writer::LogWriter;
 use crate::log::{Log, LogSpec};
 use crate::platform::fs::{Fs, Simulated};
-#[cfg(feature = "network")]
 use crate::storage::file_name::CONTROL;
 
 impl Log {
@@ -49,7 +47,6 @@ impl Log {
     }
 
     /// Has readers go on in another log, which nobody has read yet.
-    #[cfg(feature = "network")]
     pub(crate) fn give_way_to(&self, successor: Arc<Self>) {
         let is_unread = self.remote().is_none_or(|remote| successor.predecessor.set(Arc::clone(remote)).is_ok());
         assert!(
@@ -63,7 +60,6 @@ impl Log {
     ///
     /// # Errors
     /// [`Error::Io`], and as [`open`](Self::open). It may be tried again.
-    #[cfg(feature = "network")]
     pub(crate) fn discard(&self) -> Result<(Arc<Self>, LogWriter)> {
         self.end_deleted();
         // A file takes room as long as it is mapped, and this value stays.

@@ -13,7 +13,9 @@ use crate::platform::counter::Counter;
 use crate::platform::sync::plain::{Mutex, RwLock};
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::storage::file_name::FileName;
-use crate::storage::segment::{FIRST_FRAME, NoHeader, Segment, Spare, VERSION_SUPPORTED};
+use crate::storage::segment::header::{NoHeader, VERSION_SUPPORTED};
+use crate::storage::segment::preallocated::Spare;
+use crate::storage::segment::{FIRST_FRAME, Segment};
 
 /// Segments kept ready: at full speed one lasts a few hundredths of a second.
 const SPARES_AHEAD: usize = 2;
@@ -451,7 +453,6 @@ impl Segments {
     }
 
     /// Lets go of those that are ready.
-    #[cfg(feature = "network")]
     pub(crate) fn release_spares(&self) {
         self.spares.lock().ready.clear();
     }

@@ -12,7 +12,9 @@ use crate::log::append_times::needs_append_time;
 use crate::log::disk_budget::{Spent, Taken};
 use crate::log::{Log, LogSpec};
 use crate::storage::frame;
-use crate::storage::segment::{FIRST_FRAME, Found, Header, Pace, SegmentWriter, Span};
+use crate::storage::segment::header::Header;
+use crate::storage::segment::writer::{Pace, SegmentWriter};
+use crate::storage::segment::{FIRST_FRAME, Found, Span};
 
 /// Bytes appended after which a sync is asked for, whatever the acks: so that neither a later sync nor the kernel's
 /// limit of dirty pages makes everybody wait at once, and recovery has little to walk.
@@ -154,7 +156,6 @@ impl LogWriter {
 
     /// Allocates a little of the last segment for a small append, whatever `min_free_bytes` and the disk budget say. It
     /// often needs no space: a restart only forgets which blocks the segment has. A failure is left to the append.
-    #[cfg(feature = "network")]
     pub(crate) fn allocate_beyond_limits(&mut self) {
         const SMALL_APPEND: usize = 512;
         let Some(current) = &mut self.current else { return };
@@ -165,7 +166,6 @@ impl LogWriter {
     }
 
     /// Where the next batch goes.
-    #[cfg(feature = "network")]
     pub(crate) fn end(&self) -> Offset {
         self.end
     }

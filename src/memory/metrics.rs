@@ -18,7 +18,7 @@ pub struct Metrics {
     /// group could read.
     pub depth: u64,
     /// Total time that producers have waited for a free slot.
-    #[cfg_attr(feature = "json", serde(serialize_with = "crate::platform::counter::seconds"))]
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::common::metrics::seconds"))]
     pub blocked: Duration,
     /// Current number of producers.
     pub producers: usize,

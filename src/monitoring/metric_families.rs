@@ -4,9 +4,9 @@
 //! begin with `headwater_`. A name says its unit, and `_total` that it only grows while its thing is open.
 
 use crate::clients::queue::metrics::QueueMetrics;
+use crate::common::metrics::{PartitionMetrics, PortMetrics};
 use crate::memory;
 use crate::monitoring::{GroupPartition, GroupSnapshot, PartitionSnapshot, Snapshot};
-use crate::platform::counter::{PartitionMetrics, PortMetrics};
 
 /// Figures of one name.
 pub(super) struct Family {

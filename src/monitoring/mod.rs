@@ -17,10 +17,10 @@ use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::extensions::{ClientSnapshot, PortGauge};
 use crate::broker::group::active::Look;
 use crate::broker::group::state_machine::GroupState;
 use crate::broker::group::topic_metadata::TopicIdPartition;
+use crate::broker::listener_stats::{ClientSnapshot, PortGauge};
 use crate::broker::partition::Partition;
 use crate::broker::topic::metadata::Entry;
 use crate::clients::admin::GroupMember;
@@ -28,11 +28,11 @@ use crate::clients::queue::builder;
 use crate::clients::queue::metrics::QueueMetrics;
 use crate::common::config::{TopicConfig, Visibility};
 use crate::common::error::Result;
+use crate::common::metrics::{PartitionMetrics, PortMetrics};
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicName, TopicPartition};
 use crate::log::failure::Fence;
 use crate::log::isolation::index::{Counted, LAG_SCAN_BYTES};
 use crate::memory;
-use crate::platform::counter::{PartitionMetrics, PortMetrics};
 
 /// How a broker stood at one moment: see [`Broker::snapshot`]. With the feature `json` serde can write it; times are
 /// seconds there.
@@ -183,7 +183,7 @@ pub struct GroupPartition {
     pub lag: Option<u64>,
     /// How long ago the oldest of them was created, by its timestamp and the broker's clock. `None` where there is
     /// none, and where it cannot be read.
-    #[cfg_attr(feature = "json", serde(serialize_with = "crate::platform::counter::seconds"))]
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::common::metrics::seconds"))]
     pub oldest_unread_age: Option<Duration>,
 }
 

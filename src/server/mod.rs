@@ -1,6 +1,12 @@
 //! Listeners: a broker's ports to the clients of other processes.
 
-pub(crate) mod transport;
+mod memory_pool;
+mod listener_state;
+mod connection;
+mod kafka_connection;
+mod http_connection;
+mod accept;
+mod runtime;
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -12,7 +18,9 @@ use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::extensions::Attached;
 use crate::common::error::{Error, Result};
-use crate::kafka::context::{Limits, PortSettings, Served};
+use crate::common::metrics::PortMetrics;
+use crate::kafka::context::server_state::Served;
+use crate::kafka::context::settings::{Limits, PortSettings};
 use crate::kafka::fault::{Fault, Scripted};
 use crate::kafka::group::registry::ClientGroups;
 use crate::net::http::endpoints::{Monitoring, Pages};
@@ -22,10 +30,10 @@ use crate::net::security::sasl::{Sasl, SaslMechanism};
 use crate::net::security::tls::{ClientAuth, Tls};
 use crate::net::security::users;
 use crate::net::stream::Encryption;
-use crate::platform::counter::PortMetrics;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
-use crate::server::transport::{Caps, Door, Transport};
+use crate::server::listener_state::{Caps, Door};
+use crate::server::runtime::Transport;
 
 /// How long a closing broker waits for its ports, which end at once unless the system is very busy.
 const END_WAIT: Duration = Duration::from_secs(1);

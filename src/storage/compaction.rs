@@ -35,7 +35,8 @@ use crate::storage::file_name::FileName;
 use crate::storage::frame::{ALIGN, Head, Kind, Place};
 use crate::storage::index::Index;
 use crate::storage::offset_map::{Hash, OffsetMap};
-use crate::storage::segment::{Compacted, FIRST_FRAME, Header, NEVER, Segment, Span, index_frame};
+use crate::storage::segment::header::{Compacted, Header, NEVER};
+use crate::storage::segment::{FIRST_FRAME, Segment, Span, index_frame};
 
 /// The base timestamp is the date from which on the batch's tombstones, or the marker that it holds, may go.
 const DATED_BIT: i16 = 1 << 6;

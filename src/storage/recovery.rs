@@ -24,7 +24,9 @@ use crate::storage::file_name::{CONTROL, FileName};
 use crate::storage::frame::HEAD_LEN;
 use crate::storage::quarantine::Quarantine;
 use crate::storage::scanner::{Window, has_bytes};
-use crate::storage::segment::{FIRST_FRAME, Header, NoHeader, Tail, VERSION_SUPPORTED};
+use crate::storage::segment::FIRST_FRAME;
+use crate::storage::segment::header::{Header, NoHeader, VERSION_SUPPORTED};
+use crate::storage::segment::writer::Tail;
 use crate::storage::truncation::{QuarantinedTail, Truncation};
 
 /// What recovery works on.

@@ -8,7 +8,8 @@ use std::ops::{ControlFlow, Range};
 use crate::common::types::Offset;
 use crate::platform::fs::{File, is_zeros};
 use crate::storage::frame::{self, Frame, HEAD_LEN, Head, Kind, Place};
-use crate::storage::segment::{Header, Span};
+use crate::storage::segment::Span;
+use crate::storage::segment::header::Header;
 
 /// The unit in which a disk writes, or loses, bytes.
 const SECTOR: u64 = 512;

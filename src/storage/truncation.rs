@@ -15,7 +15,9 @@ use crate::storage::control_file::Owner;
 use crate::storage::file_name::FileName;
 use crate::storage::quarantine::Quarantine;
 use crate::storage::scanner::{Window, data_ranges, has_bytes};
-use crate::storage::segment::{FIRST_FRAME, Header, Tail};
+use crate::storage::segment::FIRST_FRAME;
+use crate::storage::segment::header::Header;
+use crate::storage::segment::writer::Tail;
 
 /// Batches that recovery removed from the end of a log although they may be valid, and the file that still has them.
 ///

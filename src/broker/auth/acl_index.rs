@@ -69,7 +69,6 @@ impl Rules {
 
     /// Whether there can be a resource of that kind with which somebody may do that: some ACL allows it, and none
     /// denies it for everything that the first is about.
-    #[cfg(feature = "network")]
     pub(crate) fn allow_any(
         &self,
         (principal, host): (&Principal, IpAddr),

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use crate::broker::auth::acl_index::Rules;
 use crate::broker::auth::principal::Principal;
-#[cfg(feature = "network")]
 use crate::broker::auth::resource::ResourceKind;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::platform::sync::plain::RwLock;
@@ -110,7 +109,6 @@ impl Guard {
     }
 
     /// Whether it may be done with anything of a kind. Nobody can ask an authorizer of the program's own that.
-    #[cfg(feature = "network")]
     pub(crate) fn allows_any(
         &self,
         principal: &Principal,
@@ -134,14 +132,12 @@ impl Guard {
 
     /// Whether they may change who may do what, if they may `Alter` the cluster. As long as everybody may do that, only
     /// super users: whoever came first could lock out the rest, or become them.
-    #[cfg(feature = "network")]
     pub(crate) fn may_govern(&self, principal: &Principal) -> bool {
         self.is_on() || self.is_super(principal)
     }
 
     /// Whether they may change how a user logs in, if they may `Alter` the cluster. Whoever has a super user's password is
     /// one. Where there are none, nobody has more to lose than everybody may do.
-    #[cfg(feature = "network")]
     pub(crate) fn may_alter_user(&self, principal: &Principal, user: &Principal) -> bool {
         let may_any = self.super_users.is_empty() || self.may_govern(principal);
         may_any && (!self.is_super(user) || self.is_super(principal))
@@ -153,7 +149,6 @@ impl Guard {
     }
 
     /// Whether anybody is asked about anything.
-    #[cfg(feature = "network")]
     pub(crate) fn is_on(&self) -> bool {
         self.authorizer.is_some() || self.state().0
     }
@@ -176,7 +171,6 @@ impl Guard {
     }
 
     /// Says whether it is so from now on.
-    #[cfg(feature = "network")]
     pub(crate) fn set_doubt(&self, is_in_doubt: bool) {
         {
             let _order = self.rules.write();
@@ -236,7 +230,7 @@ pub(crate) enum Strictness {
     FromTheStart,
 }
 
-#[cfg(all(test, feature = "network"))]
+#[cfg(test)]
 mod tests {
     use super::*;
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use crate::broker::auth::authorizer::{Action, Guard};
 use crate::broker::auth::principal::Principal;
-#[cfg(feature = "network")]
 use crate::broker::auth::resource::ResourceKind;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::{Error, Result};
@@ -45,7 +44,6 @@ impl Caller {
     }
 
     /// Whether there is anything of a kind with which they may do that.
-    #[cfg(feature = "network")]
     pub(crate) fn may_with_any(&self, operation: Operation, kind: ResourceKind) -> bool {
         let may = |Somebody { principal, host, guard }: &Somebody| guard.allows_any(principal, *host, operation, kind);
         self.0.as_deref().is_none_or(may)
@@ -63,7 +61,6 @@ impl Caller {
     ///
     /// # Errors
     /// [`Error::Denied`].
-    #[cfg(feature = "network")]
     pub(crate) fn check_alter_user(&self, name: &str) -> Result<()> {
         self.check(Operation::Alter, &Resource::CLUSTER)?;
         let user = Principal::user(name);

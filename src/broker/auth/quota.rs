@@ -79,7 +79,6 @@ impl fmt::Display for QuotaEntity {
 pub(crate) enum Measure {
     Produce,
     Fetch,
-    #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "calls in this process are no requests"))]
     Requests,
 }
 

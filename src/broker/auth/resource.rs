@@ -177,7 +177,6 @@ impl ResourcePattern {
     }
 
     /// Whether it is about everything that another of its kind is about.
-    #[cfg(feature = "network")]
     pub(crate) fn includes(&self, other: &Self) -> bool {
         let is_every = |pattern: &Self| pattern.matches == NameMatch::Literal && pattern.name == Self::EVERY;
         match self.matches {

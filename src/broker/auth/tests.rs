@@ -94,7 +94,6 @@ proptest! {
         }
     }
 
-    #[cfg(feature = "network")]
     #[test]
     fn whoever_may_do_it_with_one_may_do_it_with_any(acls in acls()) {
         let mut rules = Rules::default();

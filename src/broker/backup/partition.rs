@@ -23,7 +23,8 @@ use crate::storage::control_file::{Checkpoint, Control, Left, Owner, RecoveryPoi
 use crate::storage::file_name::{CONTROL, FileName, partition_dir};
 use crate::storage::recovery::OFFSETS_MAX;
 use crate::storage::scanner::Window;
-use crate::storage::segment::{FIRST_FRAME, Header, NoHeader, VERSION_SUPPORTED};
+use crate::storage::segment::FIRST_FRAME;
+use crate::storage::segment::header::{Header, NoHeader, VERSION_SUPPORTED};
 
 /// The optional file by which retention ages records without a usable timestamp. It may be ahead of the log.
 const APPEND_TIMES: &str = "append-times";

@@ -12,7 +12,8 @@ use crate::common::types::Offset;
 use crate::platform::fs::{File, is_zeros};
 use crate::storage::frame::{Frame, HEAD_LEN};
 use crate::storage::scanner::Window;
-use crate::storage::segment::{FIRST_FRAME, Header};
+use crate::storage::segment::FIRST_FRAME;
+use crate::storage::segment::header::Header;
 
 /// How far the first read goes. Usually little has been appended since the last look.
 const FIRST_READ: u64 = 32 << 10;

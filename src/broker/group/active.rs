@@ -13,7 +13,6 @@ use crate::broker::group::offsets::{Commit, Note, Offsets};
 use crate::broker::group::state_machine::{Coordinator, Evicted, GroupDescription, Heartbeat};
 use crate::broker::group::store::MembershipStore;
 use crate::broker::group::topic_metadata::{TopicIdPartition, TopicShape, Topics};
-#[cfg(feature = "network")]
 use crate::broker::partition::atomic_batch::{Parcel, check_parcels};
 use crate::broker::topic::metadata::Entry;
 use crate::broker::topic::registry::Registry;
@@ -170,7 +169,6 @@ impl LiveGroup {
     }
 
     /// Returns the store of the term in which the group was created.
-    #[cfg(feature = "network")]
     pub(crate) fn store(&self) -> &MembershipStore {
         &self.store
     }
@@ -179,7 +177,6 @@ impl LiveGroup {
     ///
     /// # Errors
     /// As [`save`](Self::save) and [`MembershipStore::until_durable`].
-    #[cfg(feature = "network")]
     pub(crate) async fn persist(&self) -> Result<()> {
         self.save()?;
         self.store.until_durable(self.store.end_of(&self.name)).await
@@ -411,7 +408,6 @@ impl Membership {
     ///
     /// # Errors
     /// [`Error::Evicted`].
-    #[cfg(feature = "network")]
     pub(crate) fn resume(&self) -> Result<Heartbeat> {
         self.group.with(|state, now| {
             state.tick(now);
@@ -420,7 +416,6 @@ impl Membership {
     }
 
     /// Marks the member as an in-process consumer of a cluster, which is stored under its seat number.
-    #[cfg(feature = "network")]
     pub(crate) fn set_seat(&self, seat: u64) {
         let mut state = self.group.state.lock();
         state.seats.insert(self.id, seat);
@@ -428,7 +423,6 @@ impl Membership {
     }
 
     /// Returns the group that it is a member of.
-    #[cfg(feature = "network")]
     pub(crate) fn live_group(&self) -> &Arc<LiveGroup> {
         &self.group
     }
@@ -448,7 +442,6 @@ impl Membership {
     ///
     /// # Errors
     /// [`Error::Evicted`].
-    #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "guests come by the network"))]
     pub(crate) fn wish(&self, topics: BTreeSet<TopicId>, assignor: Assignor) -> Result<()> {
         self.group.with(|state, now| {
             self.group.topics(state, now);
@@ -508,7 +501,6 @@ impl Membership {
     ///
     /// # Errors
     /// [`Error::Evicted`], whatever was wrong: nothing was noted or sent.
-    #[cfg(feature = "network")]
     pub(crate) fn commit_with(&self, commits: &[Commit], parcels: &[Parcel]) -> Result<Offset> {
         let checked = check_parcels(parcels);
         self.group.with(|state, now| {
@@ -524,7 +516,6 @@ impl Membership {
     ///
     /// # Errors
     /// As [`commit`](Self::commit).
-    #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "for members that come by the network"))]
     pub(crate) fn note(&self, notes: &[Note<'_>]) -> Result<(Offset, Vec<bool>)> {
         self.group.with(|state, _| {
             let is_free = |note: &Note<'_>| {
@@ -543,25 +534,21 @@ impl Membership {
     }
 
     /// Leaves for good, also under a static name.
-    #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "for members that come by the network"))]
     pub(crate) fn dismiss(&self) {
         self.group.with(|state, now| state.coordinator.dismiss(now, self.id));
     }
 
     /// Whether it is a member still.
-    #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "for members that come by the network"))]
     pub(crate) fn is_here(&self) -> bool {
         self.group.state.lock().coordinator.is_here(self.id)
     }
 
     /// Evicts who is late, though nobody polls.
-    #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "for members that come by the network"))]
     pub(crate) fn tick(&self) {
         self.group.evict_late();
     }
 
     /// Whether it has yet to get something that a consumer of this process is about to give up.
-    #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "for members that come by the network"))]
     pub(crate) fn waits_for_hosts(&self) -> bool {
         self.group.with(|state, _| state.coordinator.waits_for_hosts(self.id))
     }

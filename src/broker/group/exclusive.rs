@@ -79,17 +79,14 @@ impl Reserved {
     }
 
     /// Whether this host coordinates still, and the group is reserved.
-    #[cfg(feature = "network")]
     pub(crate) fn is_valid(&self) -> bool {
         self.groups.is_reserved(&self.group, self.term)
     }
 
-    #[cfg(feature = "network")]
     pub(crate) fn group(&self) -> &str {
         &self.group
     }
 
-    #[cfg(feature = "network")]
     pub(crate) fn offsets(&self) -> &Offsets {
         &self.offsets
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::broker::group::member::{JoinSpec, MemberId, MemberSnapshot};
 use crate::broker::group::topic_metadata::TopicIdPartition;
+use crate::common::byte_reader::ByteReader;
 use crate::common::config::Assignor;
 use crate::common::types::TopicId;
 
@@ -114,8 +115,8 @@ impl StoredGroup {
     }
 
     /// Applies an update. Returns `None` if it is malformed.
-    pub(crate) fn apply(&mut self, mut update: &[u8]) -> Option<()> {
-        let input = &mut update;
+    pub(crate) fn apply(&mut self, update: &[u8]) -> Option<()> {
+        let input = &mut ByteReader::new(update);
         while !input.is_empty() {
             match u8::decode(input)? {
                 RESET => *self = Self::default(),
@@ -179,7 +180,7 @@ fn diff_entries<K: Field + Ord, V: Field + PartialEq>(
     }
 }
 
-fn apply_entry<K: Field + Ord, V: Field>(entries: &mut BTreeMap<K, V>, input: &mut &[u8]) -> Option<()> {
+fn apply_entry<K: Field + Ord, V: Field>(entries: &mut BTreeMap<K, V>, input: &mut ByteReader<'_>) -> Option<()> {
     match Field::decode(input)? {
         (key, Some(value)) => entries.insert(key, value),
         (key, None) => entries.remove(&key),
@@ -190,7 +191,7 @@ fn apply_entry<K: Field + Ord, V: Field>(entries: &mut BTreeMap<K, V>, input: &m
 /// A value with a binary encoding. Decoding consumes the front of the input, and returns `None` if that is malformed.
 trait Field: Sized {
     fn encode(&self, output: &mut Vec<u8>);
-    fn decode(input: &mut &[u8]) -> Option<Self>;
+    fn decode(input: &mut ByteReader<'_>) -> Option<Self>;
 }
 
 macro_rules! integer_fields {
@@ -200,10 +201,8 @@ macro_rules! integer_fields {
                 output.extend_from_slice(&self.to_le_bytes());
             }
 
-            fn decode(input: &mut &[u8]) -> Option<Self> {
-                let (bytes, rest) = input.split_first_chunk()?;
-                *input = rest;
-                Some(Self::from_le_bytes(*bytes))
+            fn decode(input: &mut ByteReader<'_>) -> Option<Self> {
+                input.array().map(Self::from_le_bytes)
             }
         }
     )*};
@@ -220,7 +219,7 @@ macro_rules! struct_fields {
             }
 
             #[allow(clippy::init_numbered_fields, reason = "one macro serves named and numbered fields")]
-            fn decode(input: &mut &[u8]) -> Option<Self> {
+            fn decode(input: &mut ByteReader<'_>) -> Option<Self> {
                 Some(Self { $($field: Field::decode(input)?),* })
             }
         }
@@ -246,7 +245,7 @@ impl Field for bool {
         output.push(u8::from(*self));
     }
 
-    fn decode(input: &mut &[u8]) -> Option<Self> {
+    fn decode(input: &mut ByteReader<'_>) -> Option<Self> {
         u8::decode(input).filter(|byte| *byte <= 1).map(|byte| byte == 1)
     }
 }
@@ -256,7 +255,7 @@ impl Field for Duration {
         u64::try_from(self.as_millis()).unwrap_or(u64::MAX).encode(output);
     }
 
-    fn decode(input: &mut &[u8]) -> Option<Self> {
+    fn decode(input: &mut ByteReader<'_>) -> Option<Self> {
         u64::decode(input).map(|ms| if ms == u64::MAX { Self::MAX } else { Self::from_millis(ms) })
     }
 }
@@ -271,7 +270,7 @@ impl Field for Assignor {
         });
     }
 
-    fn decode(input: &mut &[u8]) -> Option<Self> {
+    fn decode(input: &mut ByteReader<'_>) -> Option<Self> {
         let assignors = [Self::Range, Self::RoundRobin, Self::Sticky, Self::CooperativeSticky];
         assignors.get(usize::from(u8::decode(input)?)).copied()
     }
@@ -282,7 +281,7 @@ impl Field for String {
         encode_list(self.as_bytes().iter(), output);
     }
 
-    fn decode(input: &mut &[u8]) -> Option<Self> {
+    fn decode(input: &mut ByteReader<'_>) -> Option<Self> {
         Self::from_utf8(Field::decode(input)?).ok()
     }
 }
@@ -293,7 +292,7 @@ impl<A: Field, B: Field> Field for (A, B) {
         self.1.encode(output);
     }
 
-    fn decode(input: &mut &[u8]) -> Option<Self> {
+    fn decode(input: &mut ByteReader<'_>) -> Option<Self> {
         Some((A::decode(input)?, B::decode(input)?))
     }
 }
@@ -303,7 +302,7 @@ impl<T: Field> Field for Option<T> {
         encode_option(self.as_ref(), output);
     }
 
-    fn decode(input: &mut &[u8]) -> Option<Self> {
+    fn decode(input: &mut ByteReader<'_>) -> Option<Self> {
         if bool::decode(input)? { T::decode(input).map(Some) } else { Some(None) }
     }
 }
@@ -313,7 +312,7 @@ impl<T: Field> Field for Vec<T> {
         encode_list(self.iter(), output);
     }
 
-    fn decode(input: &mut &[u8]) -> Option<Self> {
+    fn decode(input: &mut ByteReader<'_>) -> Option<Self> {
         (0..u32::decode(input)?).map(|_| T::decode(input)).collect()
     }
 }
@@ -323,7 +322,7 @@ impl<T: Field + Ord> Field for BTreeSet<T> {
         encode_list(self.iter(), output);
     }
 
-    fn decode(input: &mut &[u8]) -> Option<Self> {
+    fn decode(input: &mut ByteReader<'_>) -> Option<Self> {
         Vec::decode(input).map(Self::from_iter)
     }
 }

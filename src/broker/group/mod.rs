@@ -10,7 +10,6 @@
 pub(crate) mod topic_metadata;
 pub(crate) mod member;
 pub(crate) mod assignor;
-#[allow(dead_code, reason = "protocols will tell more of a group than is asked for here")]
 pub(crate) mod state_machine;
 pub(crate) mod offset_record;
 pub(crate) mod resume;
@@ -21,7 +20,6 @@ pub(crate) mod active;
 pub(crate) mod restored;
 pub(crate) mod remote;
 pub(crate) mod exclusive;
-#[cfg(feature = "network")]
 pub(crate) mod member_session;
 pub(crate) mod membership;
 mod persistence;
@@ -63,7 +61,7 @@ pub(crate) struct Groups {
     /// Held while the offsets are read, which waits for other hosts.
     opening: Mutex<()>,
     /// Who speaks for the members of a cluster's groups.
-    carrier: OnceLock<Weak<dyn Carrier>>,
+    pub(in crate::broker) carrier: OnceLock<Weak<dyn Carrier>>,
     /// Guards the list.
     state: Arc<Mutex<State>>,
 }
@@ -149,7 +147,6 @@ impl Groups {
     ///
     /// # Errors
     /// [`Error::NotCoordinator`] also if there has been an election since.
-    #[cfg(feature = "network")]
     pub(crate) fn offsets_at_hand(&self) -> Result<Arc<Offsets>> {
         self.caretaker_at_hand().map(|caretaker| Arc::clone(&caretaker.offsets))
     }
@@ -176,13 +173,6 @@ impl Groups {
         };
         // Their members are woken: not under a lock.
         ended.into_values().filter_map(|group| group.upgrade()).for_each(|group| group.end());
-    }
-
-    /// From now on the groups are a cluster's.
-    #[cfg(feature = "network")]
-    pub(crate) fn set_carrier(&self, carrier: Weak<dyn Carrier>) {
-        let is_first = self.carrier.set(carrier).is_ok();
-        assert!(is_first, "a broker became a node twice");
     }
 
     /// The same, where anything was ever committed: their topic is not made for the asking.
@@ -328,7 +318,6 @@ impl Groups {
     }
 
     /// Whether a sole reader of this term has the group still.
-    #[cfg(feature = "network")]
     fn is_reserved(&self, group: &str, term: u64) -> bool {
         self.state.lock().taken.get(group) == Some(&term)
     }

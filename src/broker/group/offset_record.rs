@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::broker::state_store::changelog::{Change, Strange, after_version};
+use crate::common::byte_reader::ByteReader;
 use crate::common::types::{LeaderEpoch, Offset, PartitionId, Timestamp, TopicId};
 
 const COMMIT_KEY: u16 = 1; // F-16
@@ -79,15 +80,15 @@ impl Entry {
     /// # Errors
     /// [`Strange`] for what [`encode`](Self::encode) has never made.
     pub(crate) fn decode(key: &[u8], value: Option<&[u8]>, now: Timestamp) -> Result<Self, Strange> {
-        let (version, key) = version(key).ok_or(Strange::Malformed("a key has no version"))?;
-        match version {
+        let mut key = ByteReader::new(key);
+        match key.u16().ok_or(Strange::Malformed("a key has no version"))? {
             COMMIT_KEY => {
                 let key = decode_commit_key(key).ok_or(Strange::Malformed("it is not a committed offset"))?;
                 let committed = value.map(|value| decode_commit_value(value, now)).transpose()?;
                 Ok(Self::Commit { key, committed })
             }
             ALIVE_KEY => {
-                let group = text(key).ok_or(Strange::Malformed("a group's name is not text"))?;
+                let group = key.rest_text().ok_or(Strange::Malformed("a group's name is not text"))?;
                 let until = value.map(decode_alive_value).transpose()?;
                 let resume = until.map(|Timestamp(number)| Resume {
                     offset: number.max(!number).cast_unsigned(),
@@ -134,19 +135,8 @@ fn alive_value(until: Timestamp) -> Vec<u8> {
     [&ALIVE_VALUE.to_le_bytes()[..], &until.0.to_le_bytes()].concat()
 }
 
-fn version(bytes: &[u8]) -> Option<(u16, &[u8])> {
-    let (version, rest) = bytes.split_first_chunk()?;
-    Some((u16::from_le_bytes(*version), rest))
-}
-
-fn text(bytes: &[u8]) -> Option<&str> {
-    std::str::from_utf8(bytes).ok()
-}
-
-fn decode_commit_key(rest: &[u8]) -> Option<Key> {
-    let (topic, rest) = rest.split_first_chunk()?;
-    let (partition, group) = rest.split_first_chunk()?;
-    Some(Key::new(TopicId(u128::from_le_bytes(*topic)), u32::from_le_bytes(*partition), text(group)?))
+fn decode_commit_key(mut reader: ByteReader<'_>) -> Option<Key> {
+    Some(Key::new(TopicId(reader.u128()?), reader.u32()?, reader.rest_text()?))
 }
 
 /// F-16: NUL, topic id and partition in hex, group to the end.
@@ -158,36 +148,32 @@ fn decode_resume_key(name: &str) -> Option<Key> {
 
 fn decode_commit_value(value: &[u8], now: Timestamp) -> Result<Committed, Strange> {
     let malformed = Strange::Malformed("it is not a committed offset");
-    let (version, rest) = version(value).ok_or(malformed)?;
-    let committed = match version {
-        COMMIT_VALUE_BARE => rest.first_chunk().map(|offset| Committed {
-            offset: u64::from_le_bytes(*offset),
+    let mut reader = ByteReader::new(value);
+    let committed = match reader.u16().ok_or(malformed)? {
+        COMMIT_VALUE_BARE => reader.u64().map(|offset| Committed {
+            offset,
             leader_epoch: None,
             metadata: String::new(),
             committed_at: now,
         }),
-        COMMIT_VALUE => decode_commit_fields(rest),
+        COMMIT_VALUE => decode_commit_fields(reader),
         found => return Err(Strange::Version { found, supported: COMMIT_VALUE }),
     };
     committed.ok_or(malformed)
 }
 
-fn decode_commit_fields(rest: &[u8]) -> Option<Committed> {
-    let (offset, rest) = rest.split_first_chunk()?;
-    let (epoch, rest) = rest.split_first_chunk()?;
-    let (committed_at, metadata) = rest.split_first_chunk()?;
+fn decode_commit_fields(mut reader: ByteReader<'_>) -> Option<Committed> {
     Some(Committed {
-        offset: u64::from_le_bytes(*offset),
-        leader_epoch: Some(LeaderEpoch::from_le_bytes(*epoch)).filter(|epoch| *epoch != NO_EPOCH),
-        metadata: text(metadata)?.into(),
-        committed_at: Timestamp(i64::from_le_bytes(*committed_at)),
+        offset: reader.u64()?,
+        leader_epoch: Some(reader.i32()?).filter(|epoch| *epoch != NO_EPOCH),
+        committed_at: Timestamp(reader.i64()?),
+        metadata: reader.rest_text()?.into(),
     })
 }
 
 fn decode_alive_value(value: &[u8]) -> Result<Timestamp, Strange> {
     let malformed = Strange::Malformed("it does not say until when a group is alive");
-    let until = after_version(value, ALIVE_VALUE, malformed)?.first_chunk().ok_or(malformed)?;
-    Ok(Timestamp(i64::from_le_bytes(*until)))
+    after_version(value, ALIVE_VALUE, malformed)?.i64().map(Timestamp).ok_or(malformed)
 }
 
 #[cfg(test)]

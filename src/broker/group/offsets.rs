@@ -9,7 +9,6 @@ use crate::broker::group::offset_record::{Entry, Key, Resume};
 use crate::broker::group::resume::{RESUME_POINTS_MAX, ResumePoints};
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;
-#[cfg(feature = "network")]
 use crate::broker::partition::atomic_batch::Parcel;
 use crate::broker::state_store::changelog::{Journal, Strange};
 use crate::broker::topic::maintenance::Housekeeper;
@@ -125,7 +124,6 @@ impl Offsets {
     }
 
     /// The same, with what was noted beside.
-    #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "clients that come by the network ask for it"))]
     pub(crate) fn note_of(&self, group: &str, (topic, partition): TopicIdPartition) -> Option<Committed> {
         self.table.lock().commits.get(&Key::new(topic, partition, group)).cloned()
     }
@@ -266,7 +264,6 @@ impl Offsets {
     ///
     /// # Errors
     /// As [`Journal::append_with`].
-    #[cfg(feature = "network")]
     pub(crate) fn commit_with(&self, group: &str, commits: &[Commit], parcels: &[Parcel]) -> Result<Offset> {
         let group: Arc<str> = group.into();
         let mut table = self.table.lock();

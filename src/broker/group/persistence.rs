@@ -4,13 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-#[cfg(feature = "network")]
 use crate::broker::group::active::Membership;
-#[cfg(feature = "network")]
 use crate::broker::group::exclusive::Reserved;
 use crate::broker::group::membership_record::{Clients, Ownership};
 use crate::broker::group::restored::{Restored, RestoredClients, is_predecessor};
-#[cfg(feature = "network")]
 use crate::broker::group::store::MembershipStore;
 use crate::broker::group::{Caretaker, Groups};
 use crate::common::error::Result;
@@ -88,7 +85,6 @@ impl Groups {
     }
 }
 
-#[cfg(feature = "network")]
 impl Groups {
     /// Notes that restored Kafka clients have a port to return to.
     pub(crate) fn expect_kafka_clients(&self) {

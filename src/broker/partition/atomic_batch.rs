@@ -8,9 +8,6 @@
 //! - a member whose atomic batch has failed at the coordinator commits nothing more before it has joined anew: a later
 //!   commit would pass over records of which nothing has come.
 
-use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
 use crate::batch::{BatchBuilder, has_producer, validate};
 use crate::common::error::{Error, Result};
 use crate::common::types::{PartitionId, TopicId};
@@ -22,8 +19,14 @@ pub(crate) const ATOMIC_COMMIT_BYTES_MAX: usize = 2 << 20;
 /// So many partitions fit into that, whatever the group is called.
 pub(crate) const ATOMIC_COMMITS_MAX: usize = 4000;
 
+#[cfg(feature = "network")]
+type Bytes = bytes::Bytes;
+#[cfg(not(feature = "network"))]
+type Bytes = std::sync::Arc<[u8]>;
+
 /// A batch, encoded and checksummed, and where it goes.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct Parcel {
     pub(crate) place: (TopicId, PartitionId),
     pub(crate) count: u32,
@@ -44,7 +47,7 @@ impl Parcel {
         // Nothing is unpacked: this crate's producers do not compress.
         let Ok(its) = validate::check(&mut bytes, &mut 0) else { return false };
         (its.count, its.max_timestamp.0) == (self.count, self.max_timestamp)
-            && bytes == self.batch
+            && bytes[..] == self.batch[..]
             && !has_producer(&bytes)
     }
 }
@@ -85,7 +88,7 @@ mod tests {
             parcel(5, ProducerStamp::NONE),
             parcel(1 << 32, ProducerStamp { id: 1, epoch: 0, base_sequence: 9 }),
             Parcel { count: 2, ..good.clone() },
-            Parcel { batch: good.batch.slice(..20), ..good.clone() },
+            Parcel { batch: good.batch[..20].to_vec().into(), ..good.clone() },
         ] {
             assert!(check_parcels(&[good.clone(), bad.clone()]).is_err(), "{bad:?}");
         }

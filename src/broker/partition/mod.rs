@@ -6,39 +6,37 @@
 
 pub(crate) mod producer_state;
 pub(crate) mod append_request;
-#[cfg(feature = "network")]
 pub(crate) mod atomic_batch;
 pub(crate) mod replication;
-#[cfg(feature = "network")]
+pub(crate) mod linger;
+mod appender;
 mod replica;
 
 use std::fmt;
-use std::future::poll_fn;
-use std::ops::Deref;
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use crate::batch::{BatchError, BatchView, has_producer};
 use crate::broker::partition::append_request::{Completion, Submission};
+use crate::broker::partition::appender::{Appender, Producers, Shared};
+use crate::broker::partition::linger::Holder;
 use crate::broker::partition::producer_state::ids::Identity;
-use crate::broker::partition::producer_state::snapshot::{Loaded, Snapshots};
-use crate::broker::partition::producer_state::state::{Claim, ProducerStates, Standing, Verdict};
+use crate::broker::partition::producer_state::snapshot::Snapshots;
+use crate::broker::partition::producer_state::state::{ProducerStates, Standing};
 use crate::broker::partition::replication::{Replica, ReplicaPoint, Replicated, Replication};
 use crate::common::config::{Acks, Visibility};
 use crate::common::error::{Damage, Error, Result};
+use crate::common::metrics::PartitionMetrics;
 use crate::common::types::{Offset, Timestamp, TopicPartition};
 use crate::log::failure::Fence;
 use crate::log::isolation::index::TransactionIndex;
 use crate::log::proxy::Remote;
 use crate::log::segments::Freed;
 use crate::log::writer::{Appending, LogWriter};
-use crate::log::{Cursor, Log, LogSpec, Summary};
-use crate::platform::counter::{Counter, PartitionMetrics};
+use crate::log::{Log, LogSpec, Summary};
+use crate::platform::counter::Counter;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, Deadline};
-use crate::platform::worker::Worker;
-use crate::ring::{self, Combiner, Notify, Waiting};
+use crate::ring::{Combiner, Notify};
 use crate::storage::file_name::{CONTROL, FileName};
 
 /// Batches that may wait for the one who holds the pen.
@@ -62,256 +60,6 @@ pub(crate) struct Partition {
     holders: Mutex<Vec<Weak<dyn Holder>>>,
 }
 
-/// Somebody who holds records back for a while, to send them together.
-pub(crate) trait Holder: Send + Sync {
-    /// Submits what it holds.
-    fn submit_held(&self);
-    /// Submits what it has held for long enough, and has itself called again for the rest.
-    fn submit_due(self: Arc<Self>);
-}
-
-/// The thread that calls those who hold something back when it is time.
-pub(crate) type Lingerer = Worker<Weak<dyn Holder>>;
-
-/// A linger thread to be.
-pub(crate) fn lingerer() -> Lingerer {
-    Worker::new("headwater-linger", |holder: Weak<dyn Holder>| {
-        holder.upgrade().into_iter().for_each(|holder| holder.submit_due())
-    })
-}
-
-/// What the appender and everybody else share.
-#[derive(Debug)]
-struct Shared {
-    appended: Arc<Notify>,
-    buffers: crossbeam::queue::ArrayQueue<Vec<u8>>,
-    /// Batches whose outcome is known and whose tickets were not told yet.
-    untold: crossbeam::queue::SegQueue<Arc<Completion>>,
-    batches: Counter,
-    records: Counter,
-    bytes: Counter,
-    refused: Counter,
-    skipped: Counter,
-    bytes_read: Counter,
-    transactions: TransactionIndex,
-}
-
-/// A task's wait for an offset to reach the disk.
-pub(crate) struct UntilDurable {
-    waiting: Waiting<Synced>,
-    /// The number of retriable sync failures that are no news to this task.
-    failures_seen: u64,
-}
-
-/// Leads to the news of a log's durable end.
-struct Synced(Arc<Log>);
-
-impl Deref for Synced {
-    type Target = Notify;
-
-    fn deref(&self) -> &Notify {
-        self.0.flush().synced()
-    }
-}
-
-impl UntilDurable {
-    pub(crate) fn new(log: &Arc<Log>) -> Self {
-        Self { waiting: Waiting::new(Synced(Arc::clone(log))), failures_seen: log.flush().retry().failures() }
-    }
-
-    /// Ready once everything below `end` is on the disk, or never will be. Has the flush thread see to it.
-    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, log: &Arc<Log>, end: Offset) -> Poll<Result<()>> {
-        if log.is_replica() {
-            // Most hosts have it on their disks, and this one may not have heard of it yet.
-            return Poll::Ready(Ok(()));
-        }
-        let mut ask = || match log.fence() {
-            _ if log.durable_end() >= end => Some(Ok(())),
-            Some(fence) => Some(Err(fence.error(log.partition()))),
-            None => log.flush().retry().failure_since(&mut self.failures_seen).map(Err),
-        };
-        if let Poll::Ready(answer) = self.waiting.poll_ready(cx, &mut ask) {
-            return Poll::Ready(answer);
-        }
-        log.request_flush();
-        // Where there are no threads the sync has just been done, here.
-        self.waiting.poll_ready(cx, ask)
-    }
-}
-
-/// Waits until everything below `end` is on the disk.
-///
-/// # Errors
-/// Why it never will be.
-pub(crate) async fn until_durable(log: &Arc<Log>, end: Offset) -> Result<()> {
-    let mut durable = UntilDurable::new(log);
-    poll_fn(|cx| durable.poll(cx, log, end)).await
-}
-
-/// The one who appends, behind the pen.
-struct Appender {
-    log: Arc<Log>,
-    writer: LogWriter,
-    shared: Arc<Shared>,
-    producers: Producers,
-    is_closed: bool,
-    /// Of a replica, while it is told again what it did before a restart: where the next batch lies. Up to the log's end
-    /// they are there.
-    again: Option<Offset>,
-}
-
-/// The idempotent producers, as the one who appends knows them.
-struct Producers {
-    /// What the log holds of them.
-    states: ProducerStates,
-    /// Whether there are any, so that nothing else is looked at where there are none.
-    is_used: bool,
-    /// Whether a batch of theirs may be appended: see [`Snapshots::write_first`].
-    has_first: bool,
-    /// The segment of the last append.
-    segment: Option<Offset>,
-    snapshots: Arc<Snapshots>,
-    clock: Clock,
-}
-
-impl Appender {
-    /// Where the next batch goes.
-    fn end(&self) -> Offset {
-        self.again.unwrap_or_else(|| self.log.end())
-    }
-
-    /// Appends a batch, at `expected` and nowhere else if that is given.
-    fn append_at(&mut self, expected: Option<Offset>, appending: Appending<'_>) -> Result<Offset> {
-        match expected {
-            Some(expected) if expected != self.end() => {
-                Err(Error::UnexpectedOffset { partition: self.log.partition().clone(), expected, end: self.end() })
-            }
-            _ => self.append(appending),
-        }
-    }
-
-    fn append(&mut self, appending: Appending<'_>) -> Result<Offset> {
-        let appended = match () {
-            () if self.is_closed => Err(Error::Closed { what: "the broker" }),
-            () if has_producer(appending.bytes) => self.append_once(appending),
-            () => self.write(appending),
-        };
-        if appended.is_err() {
-            // Alone: this is done under the pen.
-            self.shared.refused.add_alone(1);
-        }
-        appended
-    }
-
-    fn write(&mut self, appending: Appending<'_>) -> Result<Offset> {
-        let (count, len) = (appending.count, appending.bytes.len());
-        // It stands at the end where a copy has failed.
-        if let Some(base) = self.again.take().filter(|base| *base != self.log.end()) {
-            let end = base + u64::from(count);
-            assert!(end <= self.log.end(), "a batch up to {end} lies across the end {} of a replica", self.log.end());
-            self.again = Some(end).filter(|end| *end < self.log.end());
-            return Ok(base);
-        }
-        let base = self.writer.append(appending)?;
-        // Alone: as above.
-        self.shared.batches.add_alone(1);
-        self.shared.records.add_alone(u64::from(count));
-        self.shared.bytes.add_alone(len as u64);
-        if self.producers.is_used {
-            self.producers.note_segment(self.writer.segment());
-        }
-        Ok(base)
-    }
-
-    /// Appends what an idempotent producer sent, unless it is there.
-    #[cold]
-    fn append_once(&mut self, appending: Appending<'_>) -> Result<Offset> {
-        let invalid = |error: BatchError| Error::InvalidRecord { what: error.to_string() };
-        let batch = BatchView::parse(appending.bytes).map_err(invalid)?;
-        self.shared.transactions.note(&batch);
-        #[cfg(feature = "network")]
-        if self.log.is_replica() {
-            self.producers.states.transactions.judge(&batch, self.log.partition())?;
-        }
-        // Without one it is the word on a transaction, which has no place in its producer's sequence.
-        let Some(claim) = Claim::of(&batch).map_err(invalid)? else { return self.write(appending) };
-        let now = self.producers.clock.now();
-        let checked = claim.check(&batch).and_then(|()| self.producers.states.check(&claim, now));
-        match checked.map_err(|refusal| refusal.into_error(self.log.partition(), &claim))? {
-            Verdict::Duplicate { base_offset } => Ok(base_offset),
-            Verdict::Append => {
-                self.producers.make_first(&self.log)?;
-                let count = u64::from(appending.count);
-                let base = self.write(appending)?;
-                self.producers.states.apply(&claim, base..base + count, now);
-                self.producers.is_used = true;
-                Ok(base)
-            }
-        }
-    }
-}
-
-impl Producers {
-    /// What the log holds of them, from the newest snapshot on.
-    fn open(log: &Arc<Log>, snapshots: Arc<Snapshots>, loaded: Loaded, clock: Clock) -> Result<Self> {
-        let Loaded { from, mut states } = loaded;
-        if let Some(from) = from.filter(|_| !seeded_bug!("idempotence_state_not_rebuilt")) {
-            replay(log, from, &mut states, clock.now())?;
-        }
-        let (is_used, has_first) = (!states.is_empty(), from.is_some());
-        Ok(Self { states, is_used, has_first, segment: None, snapshots, clock })
-    }
-
-    /// Before the first batch of any producer: the next session must know that there may be some.
-    fn make_first(&mut self, log: &Log) -> Result<()> {
-        if !self.has_first && !seeded_bug!("idempotence_not_marked") {
-            self.snapshots.write_first(log.flush().durable())?;
-            log.flush().note_producers();
-            self.has_first = true;
-        }
-        Ok(())
-    }
-
-    /// A batch was appended, and is not in the states yet. If it began a segment, they are those of its beginning.
-    fn note_segment(&mut self, segment: Option<Offset>) {
-        if self.segment != segment {
-            let is_known = self.segment.is_some();
-            self.segment = segment;
-            if let Some(base) = segment.filter(|_| is_known) {
-                self.states.expire(self.clock.now());
-                self.snapshots.take(&self.states, base);
-            }
-        }
-    }
-}
-
-/// Walks the log from `from` on. What cannot be read was nobody's last word: a batch that is lost to damage may be sent
-/// again, and readers are told of the damage.
-fn replay(log: &Arc<Log>, from: Offset, states: &mut ProducerStates, now: Timestamp) -> Result<()> {
-    let mut cursor = Cursor::new(Arc::clone(log), from);
-    let end = log.end();
-    loop {
-        let fetched = match cursor.next(end) {
-            Ok(Some(fetched)) => fetched,
-            Ok(None) => return Ok(()),
-            Err(Error::Damaged(damage)) if damage.to < end => {
-                cursor.seek(damage.to.max(damage.from + 1));
-                continue;
-            }
-            Err(Error::Damaged(_)) => return Ok(()),
-            Err(error) => return Err(error),
-        };
-        if !has_producer(fetched.bytes()) {
-            continue;
-        }
-        let batch = fetched.batch()?;
-        // One whose records cannot be read was not written here: it has no numbers to be missed.
-        if let Ok(Some(claim)) = Claim::of(&batch) {
-            states.apply(&claim, fetched.base_offset()..fetched.end_offset(), now);
-        }
-    }
-}
-
 /// Opens a replica whose log is too damaged for that: without its last segment, or else empty. The others give back the
 /// rest. All are to have it from `start` on.
 fn open_shortened(spec: LogSpec, start: Offset) -> Result<(Arc<Log>, LogWriter)> {
@@ -331,43 +79,6 @@ fn open_shortened(spec: LogSpec, start: Offset) -> Result<(Arc<Log>, LogWriter)>
     }
     quarantine.take_out(&**fs, dir, |_| true)?;
     open()
-}
-
-/// Sees to it that a batch has an outcome when it leaves the pen, also if appending it panicked.
-struct Answered<'a> {
-    completion: &'a Arc<Completion>,
-    shared: &'a Shared,
-}
-
-impl Drop for Answered<'_> {
-    fn drop(&mut self) {
-        if !self.completion.is_known() {
-            self.completion.complete(Err((Error::Panicked { what: "the appender" }, Vec::new())));
-        }
-        self.shared.untold.push(Arc::clone(self.completion));
-    }
-}
-
-impl ring::Writer for Appender {
-    type Item = Submission;
-
-    fn write(&mut self, submission: Submission) {
-        let Submission { mut bytes, count, max_timestamp, completion } = submission;
-        let shared = Arc::clone(&self.shared);
-        let answered = Answered { completion: &completion, shared: &shared };
-        match self.append(Appending { bytes: &mut bytes, count, max_timestamp }) {
-            Ok(base) => {
-                completion.complete(Ok(base..base + u64::from(count)));
-                // Full: there are enough, and this one is freed.
-                let _ = self.shared.buffers.push(bytes);
-            }
-            Err(error) => completion.complete(Err((error, bytes))),
-        }
-        drop(answered);
-    }
-
-    /// Nothing: who waits is told by [`Partition::tell`], when no lock is held.
-    fn end_run(&mut self) {}
 }
 
 impl Partition {
@@ -841,6 +552,7 @@ mod tests {
     use crate::batch::BatchBuilder;
     use crate::common::config::TopicConfig;
     use crate::common::record::Record;
+    use crate::ring::Waiting;
 
     #[derive(Default)]
     struct Woken(AtomicUsize);

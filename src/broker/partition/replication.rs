@@ -9,7 +9,6 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::broker::partition::append_request::{Completion, Submission};
-#[cfg(feature = "network")]
 use crate::broker::partition::atomic_batch::Parcel;
 use crate::broker::partition::producer_state::state::Standing;
 use crate::common::config::TopicConfig;
@@ -30,7 +29,6 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
 
     /// The same for batches of the first shard: all of them, or none if the first would not lie at `expected`. The
     /// completion is told of the first.
-    #[cfg(feature = "network")]
     fn submit_atomic(&self, expected: Option<Offset>, parcels: Vec<Parcel>, completion: Arc<Completion>);
 
     /// Has something else changed, and waits until it is so here. Whether it is: it is not if another change came first
@@ -44,7 +42,6 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     /// As [`change`](Self::change).
-    #[cfg(feature = "network")]
     fn change_all(&self, changes: Vec<(u32, Change)>) -> Result<()>;
 
     /// Since which election this host coordinates what one of all does: groups, the offsets they commit, the names of
@@ -125,7 +122,6 @@ impl Replicated {
 ///
 /// # Errors
 /// As [`Replication::change_all`].
-#[cfg(feature = "network")]
 pub(crate) fn admit(partitions: &[&Replicated], producer_id: i64, epoch: i16, coordinator: i32) -> Result<()> {
     let admission = |partition: &&Replicated| {
         (partition.shard, Change::Admit { place: partition.place, producer_id, epoch, coordinator })
@@ -136,7 +132,6 @@ pub(crate) fn admit(partitions: &[&Replicated], producer_id: i64, epoch: i16, co
 
 /// What may be changed beside appending.
 #[derive(Clone, Debug)]
-#[cfg_attr(not(feature = "network"), expect(dead_code, reason = "whoever decides reads it"))]
 pub(crate) enum Change {
     Create {
         name: TopicName,

@@ -21,17 +21,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::batch::{self, BatchBuilder};
-#[cfg(feature = "network")]
+use crate::broker::partition::Partition;
 use crate::broker::partition::atomic_batch::{ATOMIC_COMMIT_BYTES_MAX, Parcel};
-use crate::broker::partition::{Partition, until_durable};
 use crate::broker::state_store::writer_fence;
 use crate::broker::state_store::writer_fence::Claim;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
+use crate::common::byte_reader::ByteReader;
 use crate::common::config::{TopicConfig, Visibility, Want};
 use crate::common::error::{Error, Result};
 use crate::common::record::Record;
 use crate::common::types::{Offset, TopicName};
+use crate::log::until_durable::until_durable;
 use crate::log::writer::Appending;
 use crate::log::{Cursor, Fetched, Log};
 use crate::platform::sync::plain::Mutex;
@@ -123,10 +124,10 @@ pub(crate) enum Strange {
 ///
 /// # Errors
 /// [`Strange::Version`] for one that is not `supported`, `malformed` where there is none.
-pub(crate) fn after_version(bytes: &[u8], supported: u16, malformed: Strange) -> Result<&[u8], Strange> {
-    let (version, rest) = bytes.split_first_chunk().ok_or(malformed)?;
-    match u16::from_le_bytes(*version) {
-        found if found == supported => Ok(rest),
+pub(crate) fn after_version(bytes: &[u8], supported: u16, malformed: Strange) -> Result<ByteReader<'_>, Strange> {
+    let mut reader = ByteReader::new(bytes);
+    match reader.u16().ok_or(malformed)? {
+        found if found == supported => Ok(reader),
         found => Err(Strange::Version { found, supported }),
     }
 }
@@ -238,7 +239,6 @@ impl Journal {
     }
 
     /// Whether another host keeps the table.
-    #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "other hosts come with the network"))]
     pub(crate) fn follows(&self) -> bool {
         matches!(self.role, Role::Follower(_))
     }
@@ -270,7 +270,6 @@ impl Journal {
     /// # Errors
     /// [`Error::InvalidRecord`] without changes, or with more than a batch beside parcels may have;
     /// [`Error::NotCoordinator`], and as an append. Nothing is under way then.
-    #[cfg(feature = "network")]
     pub(crate) fn append_with(&self, changes: impl IntoIterator<Item = Change>, parcels: &[Parcel]) -> Result<Offset> {
         let claim =
             self.claim().ok_or_else(|| Error::NotCoordinator { what: self.partition.name().topic.to_string() })?;
@@ -393,7 +392,6 @@ impl Journal {
     ///
     /// # Errors
     /// [`Error::NotCoordinator`] if another does; [`Error::Timeout`] without a majority.
-    #[cfg(feature = "network")]
     pub(crate) fn confirm(&self) -> Result<()> {
         match &self.role {
             Role::Alone => Ok(()),

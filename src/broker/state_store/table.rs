@@ -42,7 +42,6 @@ pub(crate) trait Table {
 }
 
 /// A ledger that other hosts have too, whatever it keeps.
-#[cfg(feature = "network")]
 pub(crate) trait Shared: Send + Sync {
     /// Has hold what was noted since, by whichever host.
     ///
@@ -189,7 +188,7 @@ impl<T: Table> Ledger<T> {
     }
 
     /// Writes the journal anew, which else waits until most of it is old, and tells where it begins then.
-    #[cfg(all(test, feature = "network"))]
+    #[cfg(test)]
     pub(crate) fn rewrite_now(&self) -> Result<crate::common::types::Offset> {
         let journal = self.journal.lock().clone().expect("something was noted");
         self.rewrite(&journal)?;
@@ -205,7 +204,6 @@ impl<T: Table> Ledger<T> {
     }
 }
 
-#[cfg(feature = "network")]
 impl<T: Table + Send + Sync> Shared for Ledger<T> {
     fn catch_up(&self) -> Result<()> {
         self.read_on(&mut self.journal.lock())

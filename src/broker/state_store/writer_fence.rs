@@ -14,7 +14,6 @@ use std::sync::Arc;
 use crate::batch::filler;
 use crate::broker::partition::Partition;
 use crate::broker::partition::append_request::{Completion, Submission};
-#[cfg(feature = "network")]
 use crate::broker::partition::atomic_batch::Parcel;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
@@ -55,7 +54,6 @@ enum Load {
         max_timestamp: Timestamp,
     },
     /// The first is the journal's.
-    #[cfg(feature = "network")]
     Parcels(Vec<Parcel>),
 }
 
@@ -86,7 +84,6 @@ impl Claim {
     ///
     /// # Errors
     /// [`Error::NotCoordinator`] if so; [`Error::Timeout`] without a majority.
-    #[cfg(feature = "network")]
     pub(crate) fn confirm(&self) -> Result<()> {
         catch_up(&[&self.partition])?;
         match self.is_lost() {
@@ -107,7 +104,6 @@ impl Claim {
     ///
     /// # Errors
     /// As [`append`](Self::append).
-    #[cfg(feature = "network")]
     pub(crate) fn append_with(&self, batch: Parcel, parcels: &[Parcel]) -> Result<Offset> {
         self.give_away(batch.count, Load::Parcels([&[batch], parcels].concat()))
     }
@@ -135,7 +131,6 @@ impl Claim {
                     let count = (end - at) as u32;
                     self.partition.submit_at(at, Submission { bytes, count, max_timestamp, completion });
                 }
-                #[cfg(feature = "network")]
                 Load::Parcels(parcels) => {
                     let replicated = self.partition.replicated().expect("only a log that others have is claimed");
                     replicated.by.submit_atomic(Some(at), parcels, completion);
@@ -218,7 +213,6 @@ impl State {
 ///
 /// # Errors
 /// [`Error::Timeout`].
-#[cfg(feature = "network")]
 pub(crate) fn catch_up(partitions: &[&Arc<Partition>]) -> Result<()> {
     let ask = |partition: &&Arc<Partition>| {
         let completion = Arc::new(Completion::new());

@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::broker::partition::producer_state::ids::{self, NEXT_ID_MARKER, PRODUCERS};
-use crate::broker::topic::handle::{CLUSTER, IDENTITY};
+use crate::broker::topic::context::{CLUSTER, IDENTITY};
 use crate::broker::topic::metadata::{META, Meta, proves_meta_existed};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicId};
 use crate::platform::fs::Fs;
 use crate::storage::control_file::{Control, Owner};
 use crate::storage::file_name::{FileName, partition_dir};
-use crate::storage::segment::Header;
+use crate::storage::segment::header::Header;
 
 /// The file that is locked for as long as a broker has the directory (F-2).
 pub(crate) const LOCK: &str = "LOCK";

@@ -15,6 +15,7 @@ use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
 use crate::common::types::{PartitionId, TopicId, TopicName};
 use crate::platform::fs::Fs;
+use crate::platform::fs::replace::StagedFile;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::ring::Notify;
@@ -164,14 +165,12 @@ impl Meta {
     }
 
     /// The name of the topic with this id.
-    #[cfg(feature = "network")]
     pub(crate) fn name_of(&self, id: TopicId) -> Option<TopicName> {
         let list = self.list.lock();
         list.topics.iter().find(|(_, entry)| entry.id == id).map(|(name, _)| name.clone())
     }
 
     /// Whether a topic is one of the broker's own.
-    #[cfg(feature = "network")]
     pub(crate) fn is_own(&self, id: TopicId) -> bool {
         let first = TopicName::new("__").expect("it keeps the grammar of names");
         let list = self.list.lock();
@@ -180,7 +179,6 @@ impl Meta {
     }
 
     /// Lists what other hosts do, of which nothing is here. The file does not say so.
-    #[cfg(feature = "network")]
     pub(crate) fn mirror(&self, topics: BTreeMap<TopicName, Entry>) {
         self.list.lock().topics = topics;
     }
@@ -204,7 +202,6 @@ impl Meta {
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::StorageFull`]: there is none yet.
-    #[cfg(feature = "network")]
     pub(crate) fn cluster_id(&self) -> Result<u128> {
         let mut list = self.list.lock();
         if let Some(id) = list.cluster {
@@ -292,26 +289,13 @@ impl Meta {
     }
 
     fn write(&self, list: &mut List) -> Result<(), Unwritten> {
-        let (path, new) = (self.dir.join(META), self.dir.join(META_NEW));
-        let prepare = || -> io::Result<()> {
-            match self.fs.remove(&new) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
-            let file = self.fs.create(&new)?;
-            file.write_at(print(list).as_bytes(), 0)?;
-            file.sync_data()
-        };
-        let put_in_place = || -> io::Result<()> {
-            self.fs.rename(&new, &path)?;
-            self.fs.sync_dir(&self.dir)
-        };
+        let path = self.dir.join(META);
         let unwritten = |is_unchanged| {
             let path = path.clone();
             move |e| Unwritten { error: Error::io("write", &path, e), is_unchanged }
         };
-        prepare().map_err(unwritten(true))?;
-        put_in_place().map_err(unwritten(false))?;
+        let staged = StagedFile::write(&*self.fs, &self.dir, META_NEW, print(list).as_bytes());
+        staged.map_err(unwritten(true))?.commit(&path).map_err(unwritten(false))?;
         self.update_markers(list);
         Ok(())
     }

@@ -2,6 +2,7 @@
 
 pub(crate) mod metadata;
 pub(crate) mod maintenance;
+pub(crate) mod context;
 pub(crate) mod handle;
 pub(crate) mod data_dir;
 pub(crate) mod registry;

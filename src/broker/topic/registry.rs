@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::partition::Holder;
-#[cfg(feature = "network")]
 use crate::broker::partition::Partition;
+use crate::broker::partition::linger::Holder;
 use crate::broker::partition::replication::Change;
-#[cfg(feature = "network")]
 use crate::broker::partition::replication::Place;
-use crate::broker::topic::handle::{Home, Topic};
+use crate::broker::topic::context::Home;
+use crate::broker::topic::handle::Topic;
 use crate::broker::topic::metadata::{Deletion, Entry, Unwritten};
 use crate::common::config::{TopicConfig, Want};
 use crate::common::error::{Error, Result};
@@ -194,7 +193,6 @@ impl Registry {
     /// [`Error::TopicExists`], also of another topic with the same id;
     /// [`Error::UnknownTopic`], [`Error::TopicDeleted`]; and where this host could not do it,
     /// [`Error::Io`], [`Error::StorageFull`], [`Error::Closed`].
-    #[cfg(feature = "network")]
     pub(crate) fn apply(&self, change: &Change) -> Result<bool> {
         let listed = |name| self.home.meta.find(name).map(|entry| entry.id);
         match change {
@@ -239,7 +237,6 @@ impl Registry {
     ///
     /// # Errors
     /// [`Error::Closed`]; those of [`Topic::alter_from`].
-    #[cfg(feature = "network")]
     pub(crate) fn mirror(&self, listed: BTreeMap<TopicName, Entry>) -> Result<()> {
         let open: Vec<Topic> = self.topics.lock().open.values().cloned().collect();
         for topic in open {
@@ -269,7 +266,6 @@ impl Registry {
     ///
     /// # Errors
     /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], and why the topic cannot be opened.
-    #[cfg(feature = "network")]
     pub(crate) fn partition(&self, (id, partition): Place) -> Result<Arc<Partition>> {
         let unknown = || Error::UnknownTopic { topic: id.to_string() };
         let name = self.home.meta.name_of(id).ok_or_else(unknown)?;
@@ -291,7 +287,6 @@ impl Registry {
     }
 
     /// Which topics may be made, and how.
-    #[cfg(feature = "network")]
     pub(crate) fn policy(&self) -> &Policy {
         &self.policy
     }
@@ -343,7 +338,6 @@ impl Registry {
     }
 
     /// Has everybody submit what they hold back.
-    #[cfg(feature = "network")]
     pub(crate) fn gather(&self) {
         let open: Vec<Topic> = self.topics.lock().open.values().cloned().collect();
         open.iter().for_each(Topic::gather);

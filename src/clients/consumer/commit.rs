@@ -6,10 +6,11 @@ use crate::broker::auth::caller::Permit;
 use crate::broker::group::membership::Part;
 use crate::broker::group::offsets::Commit;
 use crate::broker::group::topic_metadata::TopicIdPartition;
-use crate::broker::partition::{Partition, until_durable};
+use crate::broker::partition::Partition;
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicId};
+use crate::log::until_durable::until_durable;
 
 /// How far a group has come in a partition, to be committed.
 #[derive(Clone, Debug)]

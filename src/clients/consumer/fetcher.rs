@@ -551,7 +551,6 @@ impl Fetcher {
     }
 
     /// Has the next poll lend again what is on loan.
-    #[cfg(feature = "network")]
     pub(crate) fn lend_again(&mut self) {
         // Backwards: the first record of each partition has the last word.
         for entry in self.entries.iter().rev() {

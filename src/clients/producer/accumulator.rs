@@ -5,8 +5,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::batch::{BatchBuilder, BatchError, HEADER_LEN, encoded_len};
+use crate::broker::partition::Partition;
 use crate::broker::partition::append_request::{Completion, Submission};
-use crate::broker::partition::{Holder, Lingerer, Partition};
+use crate::broker::partition::linger::{Holder, Lingerer};
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::record::Record;

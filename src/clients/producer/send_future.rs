@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use crate::broker::partition::UntilDurable;
 use crate::broker::partition::append_request::Completion;
 use crate::clients::producer::accumulator::Receipt;
 use crate::common::config::Acks;
 use crate::common::error::Error;
 use crate::common::record::TicketError;
 use crate::common::types::Offset;
+use crate::log::until_durable::UntilDurable;
 use crate::platform::time::Deadline;
 use crate::ring::{Notify, Waiting};
 

@@ -97,7 +97,7 @@ impl Directory {
 
 /// How the queues stand that are open, by name.
 pub(crate) fn metrics(broker: &Broker) -> Vec<(String, QueueMetrics)> {
-    let gauges = broker.queues(Directory::default).gauges.lock().clone();
+    let gauges = broker.extension(Directory::default).gauges.lock().clone();
     gauges.into_iter().filter_map(|(name, gauge)| Some((name, gauge.read()?))).collect()
 }
 
@@ -109,7 +109,7 @@ pub(crate) fn table_if_any(broker: &Broker, queue: &str) -> Result<Option<Arc<Ta
     if !Table::exists(broker.registry(), queue) {
         return Ok(None);
     }
-    let directory = broker.queues(Directory::default);
+    let directory = broker.extension(Directory::default);
     let mut opened = directory.opened.lock();
     Directory::table(&mut opened, broker, queue).map(Some)
 }
@@ -192,7 +192,7 @@ impl QueueBuilder {
         let settings = self.settings()?;
         self.broker.registry().home().check_acks(self.ack_acks)?;
         self.broker.registry().home().check_open()?;
-        let directory = self.broker.queues(Directory::default);
+        let directory = self.broker.extension(Directory::default);
         let mut opened = directory.opened.lock();
         opened.queues.retain(|_, queue| queue.strong_count() > 0);
         let open = opened.queues.get(&self.name).and_then(Weak::upgrade);

@@ -20,7 +20,7 @@ pub struct QueueMetrics {
     /// Records that are done with, beyond the oldest that is not.
     pub done_beyond_prefix: u64,
     /// How old the oldest record is that is not done with, by its timestamp; `None` where there is none.
-    #[cfg_attr(feature = "json", serde(serialize_with = "crate::platform::counter::seconds"))]
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::common::metrics::seconds"))]
     pub oldest_age: Option<Duration>,
     /// Partitions from which nothing more is read until a job is done with: `max_in_flight` is reached.
     pub partitions_full: usize,

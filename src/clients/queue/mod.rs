@@ -38,11 +38,11 @@ pub use metrics::QueueMetrics;
 use crate::broker::Broker;
 use crate::broker::auth::caller::{Caller, Permit};
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::partition::until_durable;
 use crate::clients::queue::partition::Answered;
 use crate::clients::queue::shared::Shared;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
+use crate::log::until_durable::until_durable;
 use crate::platform::time::Deadline;
 use crate::ring::{Waiting, wait_any};
 

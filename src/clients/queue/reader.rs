@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::broker::partition::Partition;
-use crate::broker::topic::handle::Home;
+use crate::broker::topic::context::Home;
 use crate::common::error::{Error, Result};
 use crate::common::record::{RawHeaders, RecordView};
 use crate::common::types::{Offset, Timestamp};

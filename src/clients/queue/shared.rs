@@ -4,8 +4,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::broker::group::exclusive::Sole;
-use crate::broker::partition::{Holder, Partition};
-use crate::broker::topic::handle::Home;
+use crate::broker::partition::Partition;
+use crate::broker::partition::linger::Holder;
+use crate::broker::topic::context::Home;
 use crate::clients::queue::backoff::Backoff;
 use crate::clients::queue::dead_letter::{DeadLetters, Letter};
 use crate::clients::queue::metrics::QueueMetrics;

@@ -19,6 +19,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::broker::state_store::changelog::{Strange, after_version};
+use crate::common::byte_reader::ByteReader;
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId};
 
 const KEY_VERSION: u16 = 1; // F-21
@@ -282,50 +283,33 @@ fn encode_note(note: &Note, bytes: &mut Vec<u8>) {
 }
 
 pub(crate) fn decode_key(bytes: &[u8]) -> Result<Key, Strange> {
-    let mut rest = after_version(bytes, KEY_VERSION, MALFORMED)?;
-    let topic = TopicId(u128::from_le_bytes(chunk(&mut rest)?));
-    let partition = u32::from_le_bytes(chunk(&mut rest)?);
-    let queue = std::str::from_utf8(rest).map_err(|_| MALFORMED)?.to_owned();
-    Ok(Key { queue, topic, partition })
+    let mut reader = after_version(bytes, KEY_VERSION, MALFORMED)?;
+    let (topic, partition) = reader.u128().map(TopicId).zip(reader.u32()).ok_or(MALFORMED)?;
+    Ok(Key { queue: reader.rest_text().ok_or(MALFORMED)?.to_owned(), topic, partition })
 }
 
 pub(crate) fn decode_value(bytes: &[u8]) -> Result<Vec<Note>, Strange> {
-    let mut rest = after_version(bytes, VALUE_VERSION, MALFORMED)?;
+    let mut reader = after_version(bytes, VALUE_VERSION, MALFORMED)?;
     let mut notes = Vec::new();
-    while !rest.is_empty() {
-        notes.push(decode_note(&mut rest)?);
+    while !reader.is_empty() {
+        notes.push(decode_note(&mut reader).ok_or(MALFORMED)?);
     }
     Ok(notes)
 }
 
-fn decode_note(bytes: &mut &[u8]) -> Result<Note, Strange> {
-    let [kind] = chunk(bytes)?;
-    let offset = u64::from_le_bytes(chunk(bytes)?);
-    Ok(match kind {
+fn decode_note(reader: &mut ByteReader<'_>) -> Option<Note> {
+    let (kind, offset) = (reader.u8()?, reader.u64()?);
+    Some(match kind {
         KIND_BEGIN => Note::Begin(offset),
         KIND_BASE => Note::Base(offset),
-        KIND_DONE => {
-            let end = u64::from_le_bytes(chunk(bytes)?);
-            if offset >= end {
-                return Err(MALFORMED);
-            }
-            Note::Done(offset..end)
-        }
-        KIND_TAKEN => Note::Tried(offset, Tries { deliveries: u32::from_le_bytes(chunk(bytes)?), rest: None }),
+        KIND_DONE => Note::Done(offset..reader.u64().filter(|end| offset < *end)?),
+        KIND_TAKEN => Note::Tried(offset, Tries { deliveries: reader.u32()?, rest: None }),
         KIND_DELAYED => {
-            let deliveries = u32::from_le_bytes(chunk(bytes)?);
-            let not_before = Timestamp(i64::from_le_bytes(chunk(bytes)?));
-            let delay_ms = u64::from_le_bytes(chunk(bytes)?);
+            let (deliveries, not_before, delay_ms) = (reader.u32()?, Timestamp(reader.i64()?), reader.u64()?);
             Note::Tried(offset, Tries { deliveries, rest: Some(Rest { not_before, delay_ms }) })
         }
-        _ => return Err(MALFORMED),
+        _ => return None,
     })
-}
-
-fn chunk<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], Strange> {
-    let (first, rest) = bytes.split_first_chunk().ok_or(MALFORMED)?;
-    *bytes = rest;
-    Ok(*first)
 }
 
 #[cfg(test)]

@@ -148,7 +148,7 @@ impl VisitorBuilder {
         visitor.crew.own(runtime);
         let visitor = broker.attached(|| visitor);
         let carrier: Weak<Visitor> = Arc::downgrade(&visitor);
-        broker.all_groups().set_carrier(carrier);
+        broker.cluster_hooks().set_group_transport(carrier);
         Ok(broker)
     }
 }
@@ -164,12 +164,10 @@ pub(crate) struct Visitor {
 
 impl Visitor {
     async fn start(broker: &Broker, guide: Arc<Guide>) -> Result<Self> {
-        let home = broker.registry().home();
-        let is_first = home.replication.set(Arc::clone(&guide) as _).is_ok();
-        assert!(is_first, "a broker became a visitor twice");
+        broker.cluster_hooks().set_replication(Arc::clone(&guide) as _);
         let nobody = Arc::new(Nobody);
         let keeper: Weak<Nobody> = Arc::downgrade(&nobody);
-        home.producer_ids.set_keeper(keeper);
+        broker.cluster_hooks().set_producer_ids(keeper);
         let (mirror, mut seen) = (Mirror::new(&guide, broker.registry()), None);
         let shards = mirror.begin(&mut seen).await?;
         let places = || Arc::new(Places::new(&Checkpoint::default()));

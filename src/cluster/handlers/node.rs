@@ -108,11 +108,6 @@ impl Node {
         }
     }
 
-    /// A replica, if it is this node's that is meant.
-    pub(crate) fn replica(&self, Replica { shard, node }: Replica) -> Option<&Raft> {
-        self.rafts().get(shard as usize).filter(|_| self.is(node))
-    }
-
     /// Takes a leader's entries, and answers once they are on the disk (S-1).
     async fn follow(
         &self,

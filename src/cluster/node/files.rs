@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::broker::topic::handle::CLUSTER;
+use crate::broker::topic::context::CLUSTER;
 use crate::clients::inspect::{Directory, Seen};
 use crate::cluster::node::identity::Identity;
 use crate::cluster::raft::snapshot::Checkpoint;

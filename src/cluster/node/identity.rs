@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
-use crate::broker::partition::producer_state::snapshot::replace_file;
-use crate::broker::topic::handle::{CLUSTER, Home, IDENTITY};
+use crate::broker::topic::context::{CLUSTER, Home, IDENTITY};
 use crate::cluster::protocol::node::Charter;
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::common::error::{Error, Result};
 use crate::platform::fs::Fs;
+use crate::platform::fs::replace::replace_file;
 
 const FIRST_LINE: &str = "headwater cluster "; // F-27: followed by the version
 const VERSION: u32 = 2; // F-18

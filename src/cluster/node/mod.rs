@@ -27,7 +27,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::broker::Broker;
 use crate::broker::group::Groups;
-use crate::broker::topic::handle::Home;
+use crate::broker::topic::context::Home;
 use crate::broker::topic::registry::Registry;
 use crate::cluster::config::Cluster;
 use crate::cluster::node::access_cache::Rules;
@@ -38,6 +38,7 @@ use crate::cluster::node::raft_network::Links;
 use crate::cluster::node::shard::Shard;
 use crate::cluster::node::unsafe_recovery::{recover, stand_alone};
 use crate::cluster::proposals::{Locality, Proposals};
+use crate::cluster::protocol::node::Replica;
 use crate::cluster::protocol::node::{Greeting, Request, decode};
 use crate::cluster::raft::log_store::ShardLog;
 use crate::cluster::raft::runtime::blocking;
@@ -111,6 +112,11 @@ impl fmt::Debug for Node {
 }
 
 impl Node {
+    /// A replica, if it is this node's that is meant.
+    pub(crate) fn replica(&self, Replica { shard, node }: Replica) -> Option<&Raft> {
+        self.rafts().get(shard as usize).filter(|_| self.is(node))
+    }
+
     /// A node that runs nothing yet. One that has a place has its shards' records from now on.
     ///
     /// # Errors
@@ -134,8 +140,7 @@ impl Node {
                 limit: "a node that joins or founds a cluster begins without topics; this directory has some".into(),
             });
         }
-        let is_first = home.replication.set(Arc::clone(&proposals) as _).is_ok();
-        assert!(is_first, "a broker became a node twice");
+        broker.cluster_hooks().set_replication(Arc::clone(&proposals) as _);
         let rules = Rules::of(broker)?;
         let (registry, identity, taken_up, rafts) =
             (Arc::clone(registry), Mutex::new(None), OnceLock::new(), OnceLock::new());

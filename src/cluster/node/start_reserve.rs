@@ -5,7 +5,7 @@
 
 use std::io;
 
-use crate::broker::topic::handle::{CLUSTER, Home};
+use crate::broker::topic::context::{CLUSTER, Home};
 
 const NAME: &str = "reserve";
 const BYTES: u64 = 256 << 10;

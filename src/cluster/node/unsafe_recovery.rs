@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::{BasicNode, CommittedLeaderId, EntryPayload};
 
-use crate::broker::topic::handle::Home;
+use crate::broker::topic::context::Home;
 use crate::cluster::config::Cluster;
 use crate::cluster::node::identity::Identity;
 use crate::cluster::raft::command::{Command, Item, Origin};

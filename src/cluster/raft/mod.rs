@@ -5,6 +5,7 @@
 //! it is [done](state_machine::Machine) by each. No type of openraft is known outside of `network`.
 
 pub(crate) mod runtime;
+pub(crate) mod disk_full;
 pub(crate) mod applied_index;
 pub(crate) mod placement;
 pub(crate) mod command;

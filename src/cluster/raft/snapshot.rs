@@ -12,15 +12,15 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::partition::producer_state::snapshot::replace_file;
 use crate::broker::partition::replication::ReplicaPoint;
-use crate::broker::topic::handle::Home;
+use crate::broker::topic::context::Home;
 use crate::cluster::raft::command::{Decided, RawPlace, Settings};
 use crate::cluster::raft::placement::Placement;
 use crate::cluster::raft::{LogId, Membership, NodeId, ShardId};
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::platform::fs::Fs;
+use crate::platform::fs::replace::replace_file;
 
 const MAGIC: &[u8; 8] = b"HWSHARD\x02"; // F-28: the last byte is the version
 const HEADER_LEN: usize = 12;

@@ -14,8 +14,7 @@ use openraft::testing::{StoreBuilder, Suite, log_id};
 use proptest::prelude::*;
 
 use crate::broker::Broker;
-use crate::broker::partition::producer_state::snapshot::replace_file;
-use crate::broker::topic::handle::{CLUSTER, IDENTITY};
+use crate::broker::topic::context::{CLUSTER, IDENTITY};
 use crate::cluster::raft::command::{Command, Item, Origin};
 use crate::cluster::raft::log_store::ShardLog;
 use crate::cluster::raft::snapshot::Checkpoint;
@@ -23,6 +22,7 @@ use crate::cluster::raft::state_machine::{Ledger, Machine};
 use crate::cluster::raft::wal::{Extent, Wal};
 use crate::cluster::raft::{Entry, LogId, ShardId, StorageError, Types, Vote};
 use crate::platform::fs::Simulated;
+use crate::platform::fs::replace::replace_file;
 use crate::platform::sync::{AtomicU64, Ordering};
 
 /// The smallest, so that the log rolls and lets go all the time.

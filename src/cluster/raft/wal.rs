@@ -16,8 +16,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::batch::BatchBuilder;
-use crate::broker::topic::handle::Home;
-use crate::cluster::raft::runtime::{Space, blocking, simulated_sync_time};
+use crate::broker::topic::context::Home;
+use crate::cluster::raft::disk_full::Space;
+use crate::cluster::raft::runtime::{blocking, simulated_sync_time};
 use crate::cluster::raft::{Entry, LogId, ShardId, Vote};
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};

@@ -32,7 +32,8 @@ use crate::ring::Notify;
 use super::classic::{Caller, Classic, ENTRY_BYTES, Joined, Joining, Leader, Phase, Refusal, Ticket};
 use super::classic_adapter::{Guests, assignor};
 use super::consumer_protocol::{Beat, Fence, Heard, Modern};
-use crate::kafka::context::{Served, Session};
+use crate::kafka::context::Session;
+use crate::kafka::context::server_state::Served;
 use crate::kafka::protocol::error_code;
 
 /// All groups of a broker that clients read for.

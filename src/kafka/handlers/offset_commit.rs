@@ -9,11 +9,11 @@ use std::sync::Arc;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::offsets::{Commit, Committed, METADATA_BYTES_MAX, Note, Offsets};
 use crate::broker::group::topic_metadata::TopicIdPartition;
-use crate::broker::partition::until_durable;
 use crate::broker::topic::handle::Topic;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicId, TopicName};
 use crate::log::Log;
+use crate::log::until_durable::until_durable;
 
 use super::classic_group::code;
 use crate::kafka::authorize;

@@ -12,8 +12,8 @@ use crate::batch::validate::Checked;
 use crate::batch::{BatchError, Compression, validate};
 use crate::broker::auth::quota::Measure;
 use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::partition::Partition;
 use crate::broker::partition::append_request::{Completion, Submission};
-use crate::broker::partition::{Partition, until_durable};
 use crate::broker::topic::handle::Topic;
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
@@ -29,6 +29,7 @@ use crate::kafka::resolve::{check_leader, topic_of};
 use crate::kafka::txn::coordinator::{Book, Transactions};
 use crate::kafka::txn::metadata::Claim;
 use crate::log::config::Settings;
+use crate::log::until_durable::until_durable;
 use crate::log::writer::Appending;
 
 /// A batch that is in a log, and whose producer waits for the disk.

@@ -324,7 +324,7 @@ mod tests {
     use std::borrow::Cow;
 
     use crate::broker::Broker;
-    use crate::kafka::context::Limits;
+    use crate::kafka::context::settings::Limits;
     use crate::kafka::context::testing::run;
     use crate::kafka::protocol::messages::topics::{
         CreatableReplicaAssignment, CreatableTopicConfig, CreatePartitionsAssignment,

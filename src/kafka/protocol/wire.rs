@@ -88,6 +88,7 @@ impl<'a> Reader<'a> {
     }
 
     /// What has not been read yet.
+    #[cfg(test)]
     pub(crate) fn rest(&self) -> &'a [u8] {
         self.rest
     }

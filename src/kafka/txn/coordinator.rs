@@ -108,7 +108,7 @@ impl Transactions {
 
     /// Those of the broker, whether there are any or not.
     pub(crate) fn of(broker: &Broker) -> Arc<Self> {
-        broker.transactions_kept(|| Self {
+        broker.extension(|| Self {
             registry: Arc::downgrade(broker.registry()),
             are_none: Mutex::default(),
             book: RwLock::default(),

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::state_store::changelog::Strange;
+use crate::common::byte_reader::ByteReader;
 use crate::common::types::{LeaderEpoch, Offset, Timestamp, TopicId};
 use crate::platform::sync::plain::Mutex;
 
@@ -122,10 +123,10 @@ impl Producer {
     /// # Errors
     /// [`Strange`].
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Strange> {
-        let mut rest = Rest(bytes);
+        let mut reader = ByteReader::new(bytes);
         let malformed = Strange::Malformed("it is not a transaction");
-        match rest.take().map(u16::from_le_bytes).ok_or(malformed)? {
-            version @ PLAIN_VERSION..=VERSION => rest.producer(version).ok_or(malformed),
+        match reader.u16().ok_or(malformed)? {
+            version @ PLAIN_VERSION..=VERSION => decode_producer(reader, version).ok_or(malformed),
             found => Err(Strange::Version { found, supported: VERSION }),
         }
     }
@@ -141,49 +142,31 @@ fn put_text(bytes: &mut Vec<u8>, text: &str) {
     bytes.extend(text.as_bytes());
 }
 
-/// Bytes that are read from their front.
-pub(crate) struct Rest<'a>(pub(super) &'a [u8]);
+pub(super) fn decode_place(reader: &mut ByteReader<'_>) -> Option<TopicIdPartition> {
+    Some((TopicId(reader.u128()?), reader.u32()?))
+}
 
-impl Rest<'_> {
-    pub(crate) fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let (taken, rest) = self.0.split_first_chunk()?;
-        self.0 = rest;
-        Some(*taken)
+fn decode_producer(mut reader: ByteReader<'_>, version: u16) -> Option<Producer> {
+    let (id, epoch) = (reader.i64()?, reader.i16()?);
+    let timeout = Duration::from_millis(reader.u64()?);
+    let stage = reader.u8()?;
+    let stages = [Stage::Fresh, Stage::Open, Stage::Committing, Stage::Aborting, Stage::Committed, Stage::Aborted];
+    let stage = *stages.get(usize::from(stage))?;
+    let began = Timestamp(reader.i64()?);
+    let mut producer = Producer { stage, began, ..Producer::new(id, epoch, timeout) };
+    for _ in 0..reader.u32()? {
+        producer.partitions.insert(decode_place(&mut reader)?, reader.u64()?);
     }
-
-    pub(crate) fn place(&mut self) -> Option<TopicIdPartition> {
-        Some((TopicId(u128::from_le_bytes(self.take()?)), u32::from_le_bytes(self.take()?)))
+    for _ in 0..reader.u32()? {
+        let key = (reader.prefixed_text()?.into(), decode_place(&mut reader)?);
+        let offset = reader.u64()?;
+        let leader_epoch = Some(reader.i32()?).filter(|epoch| *epoch != NO_EPOCH);
+        producer.commits.insert(key, PendingCommit { offset, leader_epoch, metadata: reader.prefixed_text()?.into() });
     }
-
-    fn text(&mut self) -> Option<String> {
-        let len = u32::from_le_bytes(self.take()?) as usize;
-        let (text, rest) = self.0.split_at_checked(len)?;
-        self.0 = rest;
-        String::from_utf8(text.to_vec()).ok()
+    if version > PLAIN_VERSION {
+        producer.before = Some((reader.i64()?, reader.i16()?));
     }
-
-    fn producer(&mut self, version: u16) -> Option<Producer> {
-        let (id, epoch) = (i64::from_le_bytes(self.take()?), i16::from_le_bytes(self.take()?));
-        let timeout = Duration::from_millis(u64::from_le_bytes(self.take()?));
-        let [stage] = self.take()?;
-        let stages = [Stage::Fresh, Stage::Open, Stage::Committing, Stage::Aborting, Stage::Committed, Stage::Aborted];
-        let stage = *stages.get(usize::from(stage))?;
-        let began = Timestamp(i64::from_le_bytes(self.take()?));
-        let mut producer = Producer { stage, began, ..Producer::new(id, epoch, timeout) };
-        for _ in 0..u32::from_le_bytes(self.take()?) {
-            producer.partitions.insert(self.place()?, u64::from_le_bytes(self.take()?));
-        }
-        for _ in 0..u32::from_le_bytes(self.take()?) {
-            let key = (self.text()?, self.place()?);
-            let offset = u64::from_le_bytes(self.take()?);
-            let leader_epoch = Some(LeaderEpoch::from_le_bytes(self.take()?)).filter(|epoch| *epoch != NO_EPOCH);
-            producer.commits.insert(key, PendingCommit { offset, leader_epoch, metadata: self.text()? });
-        }
-        if version > PLAIN_VERSION {
-            producer.before = Some((i64::from_le_bytes(self.take()?), i16::from_le_bytes(self.take()?)));
-        }
-        self.0.is_empty().then_some(producer)
-    }
+    reader.is_empty().then_some(producer)
 }
 
 #[cfg(test)]

@@ -7,9 +7,10 @@ use std::time::Duration;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::state_store::changelog::{Change, Strange};
 use crate::broker::topic::registry::Registry;
+use crate::common::byte_reader::ByteReader;
 use crate::common::types::{Offset, Timestamp};
 
-use super::metadata::{Claim, Producer, Rest, Stage, put_place};
+use super::metadata::{Claim, Producer, Stage, decode_place, put_place};
 use crate::kafka::protocol::error_code;
 
 const PRODUCER_KEY: u16 = 1; // F-23
@@ -47,18 +48,18 @@ impl Line {
     /// [`Strange`].
     pub(crate) fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Self, Strange> {
         let malformed = Strange::Malformed("it is neither a transaction nor an aborted one");
-        let mut rest = Rest(key);
-        match rest.take().map(u16::from_le_bytes).ok_or(malformed)? {
+        let mut rest = ByteReader::new(key);
+        match rest.u16().ok_or(malformed)? {
             PRODUCER_KEY => {
-                let name = std::str::from_utf8(rest.0).map_err(|_| malformed)?;
+                let name = rest.rest_text().ok_or(malformed)?;
                 Ok(Self::Producer(name.into(), value.map(Producer::decode).transpose()?))
             }
             ABORTED_KEY => {
-                let place = rest.place().ok_or(malformed)?;
-                let last = rest.take().map(u64::from_le_bytes).ok_or(malformed)?;
+                let place = decode_place(&mut rest).ok_or(malformed)?;
+                let last = rest.u64().ok_or(malformed)?;
                 let whose = |value| {
-                    let mut value = Rest(value);
-                    Some((value.take().map(i64::from_le_bytes)?, value.take().map(u64::from_le_bytes)?))
+                    let mut value = ByteReader::new(value);
+                    Some((value.i64()?, value.u64()?))
                 };
                 Ok(Self::Aborted((place, last), value.map(|value| whose(value).ok_or(malformed)).transpose()?))
             }

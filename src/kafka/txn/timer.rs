@@ -10,7 +10,7 @@ use crate::broker::Broker;
 use crate::broker::extensions::Attached;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::state_store::changelog::Journal;
-use crate::broker::topic::handle::Home;
+use crate::broker::topic::context::Home;
 use crate::common::error::Result;
 use crate::common::types::Offset;
 use crate::log::isolation::{TRANSACTION_TOPIC, TransactionCoordinator};

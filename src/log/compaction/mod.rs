@@ -138,10 +138,8 @@ struct Memory {
 }
 
 /// The right to replace segments of a log, which is not compacted meanwhile. No lock: a task holds it while it waits.
-#[cfg(feature = "network")]
 pub(crate) struct Paused(Arc<Log>);
 
-#[cfg(feature = "network")]
 impl Paused {
     /// `None` while somebody else is at it.
     ///
@@ -164,7 +162,6 @@ impl Paused {
     }
 }
 
-#[cfg(feature = "network")]
 impl Drop for Paused {
     fn drop(&mut self) {
         self.0.compactor.memory.lock().is_paused = false;
@@ -175,7 +172,7 @@ impl Drop for Paused {
 #[derive(Clone, Copy, Debug)]
 struct Known {
     /// What its header says.
-    compacted: Option<segment::Compacted>,
+    compacted: Option<segment::header::Compacted>,
     /// What the file takes on the disk.
     bytes: u64,
     /// It cannot be read, or not by this release.
@@ -219,7 +216,7 @@ impl Source {
     fn tombstones_go(&self) -> Timestamp {
         match self.known.compacted {
             Some(compacted) if !self.known.is_left_alone => compacted.tombstones_go,
-            _ => segment::NEVER,
+            _ => segment::header::NEVER,
         }
     }
 }

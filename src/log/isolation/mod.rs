@@ -36,6 +36,5 @@ pub(crate) trait TransactionCoordinator: Send + Sync {
     fn last_stable_offset(&self, partition: (TopicId, PartitionId), end: Offset) -> Result<Offset>;
 
     /// Starts the timer for transaction timeouts, unless it runs.
-    #[cfg(feature = "network")]
     fn start_timer(&self);
 }

@@ -7,6 +7,7 @@ use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::state_store::changelog::{Change, Strange, after_version};
 use crate::broker::state_store::table::{Ledger, Table};
+use crate::common::byte_reader::ByteReader;
 use crate::common::error::{Error, Result};
 use crate::net::security::random::random;
 use crate::net::security::sasl::SaslMechanism;
@@ -130,7 +131,7 @@ struct Opened(Mutex<Option<Arc<Ledger<Credentials>>>>);
 /// As [`Ledger::open`]; [`Error::Closed`].
 pub(crate) fn ledger(broker: &Broker) -> Result<Arc<Ledger<Credentials>>> {
     broker.registry().home().check_open()?;
-    let opened = broker.users_kept(Opened::default);
+    let opened = broker.extension(Opened::default);
     let mut opened = opened.0.lock();
     if let Some(ledger) = &*opened {
         return Ok(Arc::clone(ledger));
@@ -243,13 +244,12 @@ impl Table for Credentials {
     }
 
     fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Entry, Strange> {
-        let (version, rest) = key.split_first_chunk().ok_or(MALFORMED)?;
-        match (u16::from_le_bytes(*version), value) {
+        let mut key = ByteReader::new(key);
+        match (key.u16().ok_or(MALFORMED)?, value) {
             (KEY_SECRET, Some(secret)) => Ok(Entry::Secret(secret.try_into().map_err(|_| MALFORMED)?)),
             (KEY_CREDENTIAL, value) => {
-                let (number, name) = rest.split_first().ok_or(MALFORMED)?;
-                let hash = ScramHash::from_number(*number).ok_or(MALFORMED)?;
-                let name = String::from_utf8(name.into()).map_err(|_| MALFORMED)?;
+                let hash = key.u8().and_then(ScramHash::from_number).ok_or(MALFORMED)?;
+                let name = key.rest_text().ok_or(MALFORMED)?.to_owned();
                 let Some(value) = value else { return Ok(Entry::Gone(name, hash)) };
                 Ok(Entry::Holds(name, decode_credential(hash, value)?))
             }
@@ -286,11 +286,16 @@ fn encode_key(name: &str, hash: ScramHash) -> Vec<u8> {
 }
 
 fn decode_credential(hash: ScramHash, value: &[u8]) -> Result<Credential, Strange> {
-    let (iterations, rest) = after_version(value, VALUE, MALFORMED)?.split_first_chunk().ok_or(MALFORMED)?;
-    let (stored_key, rest) = rest.split_at_checked(hash.len()).ok_or(MALFORMED)?;
-    let (server_key, salt) = rest.split_at_checked(hash.len()).ok_or(MALFORMED)?;
-    let iterations = u32::from_le_bytes(*iterations);
-    Ok(Credential { hash, iterations, salt: salt.into(), stored_key: stored_key.into(), server_key: server_key.into() })
+    let mut reader = after_version(value, VALUE, MALFORMED)?;
+    let iterations = reader.u32().ok_or(MALFORMED)?;
+    let (stored_key, server_key) = reader.bytes(hash.len()).zip(reader.bytes(hash.len())).ok_or(MALFORMED)?;
+    Ok(Credential {
+        hash,
+        iterations,
+        salt: reader.rest().into(),
+        stored_key: stored_key.into(),
+        server_key: server_key.into(),
+    })
 }
 
 #[cfg(test)]

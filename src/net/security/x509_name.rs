@@ -1,68 +1,51 @@
 //! The subject of a certificate in the words of RFC 2253, as Kafka names whoever shows one: `CN=billing,O=Example,C=CH`.
 
-use std::fmt::Write;
-
 use tokio_rustls::rustls::pki_types::CertificateDer;
-use webpki::EndEntityCert;
+use x509_parser::asn1_rs::{Tag, ToDer};
+use x509_parser::nom::Parser;
+use x509_parser::prelude::{AttributeTypeAndValue, X509CertificateParser};
 
-const OBJECT_ID: u8 = 0x06;
-const SEQUENCE: u8 = 0x30;
-const SET: u8 = 0x31;
-/// UTF8String, PrintableString and IA5String: all are UTF-8.
-const TEXTS: [u8; 3] = [0x0c, 0x13, 0x16];
+/// The string types whose content is UTF-8. Values of other types are written in hex.
+const TEXTS: [Tag; 3] = [Tag::Utf8String, Tag::PrintableString, Tag::Ia5String];
 
-/// The attributes that have a name there, by their object ids. All others are numbers.
-const NAMES: [(&[u8], &str); 9] = [
-    (&[0x55, 4, 3], "CN"),
-    (&[0x55, 4, 6], "C"),
-    (&[0x55, 4, 7], "L"),
-    (&[0x55, 4, 8], "ST"),
-    (&[0x55, 4, 9], "STREET"),
-    (&[0x55, 4, 10], "O"),
-    (&[0x55, 4, 11], "OU"),
-    (&[0x09, 0x92, 0x26, 0x89, 0x93, 0xf2, 0x2c, 0x64, 1, 1], "UID"),
-    (&[0x09, 0x92, 0x26, 0x89, 0x93, 0xf2, 0x2c, 0x64, 1, 25], "DC"),
+/// The attributes that RFC 2253 names, by object ID. All others are written as dotted numbers.
+const NAMES: [(&str, &str); 9] = [
+    ("2.5.4.3", "CN"),
+    ("2.5.4.6", "C"),
+    ("2.5.4.7", "L"),
+    ("2.5.4.8", "ST"),
+    ("2.5.4.9", "STREET"),
+    ("2.5.4.10", "O"),
+    ("2.5.4.11", "OU"),
+    ("0.9.2342.19200300.100.1.1", "UID"),
+    ("0.9.2342.19200300.100.1.25", "DC"),
 ];
 
-/// The subject of a certificate; `None` if it cannot be read.
+/// Returns the subject of a certificate, or `None` if the certificate is malformed.
 pub(crate) fn subject(certificate: &CertificateDer<'_>) -> Option<String> {
-    let certificate = EndEntityCert::try_from(certificate).ok()?;
-    let mut parts = Vec::new();
-    let mut rest = certificate.subject();
-    while !rest.is_empty() {
-        let attributes = Value::take(&mut rest)?.of(SET)?;
-        parts.push(attributes_in_words(attributes)?);
-    }
-    // What is widest stands first in the certificate, and last in words.
+    let (_, certificate) = X509CertificateParser::new().with_deep_parse_extensions(false).parse(certificate).ok()?;
+    let parts = certificate.subject().iter().map(|part| {
+        let attributes: Option<Vec<_>> = part.iter().map(format_attribute).collect();
+        Some(attributes?.join("+"))
+    });
+    let mut parts: Vec<_> = parts.collect::<Option<_>>()?;
+    // A certificate stores the most general part first. RFC 2253 writes it last.
     parts.reverse();
     Some(parts.join(","))
 }
 
-/// One part of the name, which mostly is one attribute.
-fn attributes_in_words(mut rest: &[u8]) -> Option<String> {
-    let mut words = String::new();
-    while !rest.is_empty() {
-        let mut attribute = Value::take(&mut rest)?.of(SEQUENCE)?;
-        let id = Value::take(&mut attribute)?.of(OBJECT_ID)?;
-        let value = Value::take(&mut attribute)?;
-        if !words.is_empty() {
-            words.push('+');
-        }
-        let name = NAMES.iter().find(|(known, _)| *known == id).map(|(_, name)| *name);
-        match (name, str::from_utf8(value.content)) {
-            (Some(name), Ok(text)) if TEXTS.contains(&value.tag) => {
-                words.push_str(name);
-                words.push('=');
-                push_escaped(&mut words, text);
-            }
-            (name, _) => {
-                words.push_str(&name.map_or_else(|| dotted(id), str::to_owned));
-                words.push_str("=#");
-                value.whole.iter().for_each(|byte| write!(words, "{byte:02x}").expect("a string takes everything"));
-            }
+fn format_attribute(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
+    let (id, value) = (attribute.attr_type().to_id_string(), attribute.attr_value());
+    let name = NAMES.iter().find(|(known, _)| *known == id).map(|(_, name)| *name);
+    let mut formatted = format!("{}=", name.unwrap_or(&id));
+    match str::from_utf8(value.data) {
+        Ok(text) if name.is_some() && TEXTS.contains(&value.tag()) => push_escaped(&mut formatted, text),
+        _ => {
+            formatted.push('#');
+            formatted.extend(value.to_der_vec().ok()?.iter().map(|byte| format!("{byte:02x}")));
         }
     }
-    Some(words)
+    Some(formatted)
 }
 
 /// Escapes what Java escapes, so that a name is the same in an ACL that was made for Kafka.
@@ -75,53 +58,6 @@ fn push_escaped(words: &mut String, text: &str) {
             ' ' if at < begin || at >= end => words.push_str("\\ "),
             _ => words.push(letter),
         }
-    }
-}
-
-/// An object id in numbers.
-fn dotted(id: &[u8]) -> String {
-    let (mut words, mut number) = (String::new(), 0_u128);
-    for byte in id {
-        // What has more than 128 bits is nobody's; it stays unlike all others in its last ones.
-        number = number << 7 | u128::from(byte & 0x7f);
-        if byte & 0x80 == 0 {
-            if words.is_empty() {
-                let first = (number / 40).min(2);
-                words = first.to_string();
-                number -= first * 40;
-            }
-            write!(words, ".{number}").expect("a string takes everything");
-            number = 0;
-        }
-    }
-    words
-}
-
-/// A value in DER.
-struct Value<'a> {
-    tag: u8,
-    content: &'a [u8],
-    whole: &'a [u8],
-}
-
-impl<'a> Value<'a> {
-    /// The next one of `bytes`, which is what follows it then.
-    fn take(bytes: &mut &'a [u8]) -> Option<Self> {
-        let whole = *bytes;
-        let (&[tag, length], mut rest) = whole.split_first_chunk()?;
-        let mut len = usize::from(length);
-        if length >= 0x80 {
-            let (long, behind) = rest.split_at_checked(usize::from(length & 0x7f))?;
-            let add = |len: usize, byte: &u8| len.checked_mul(256)?.checked_add(usize::from(*byte));
-            (len, rest) = (long.iter().try_fold(0, add)?, behind);
-        }
-        let (content, rest) = rest.split_at_checked(len)?;
-        *bytes = rest;
-        Some(Self { tag, content, whole: &whole[..whole.len() - rest.len()] })
-    }
-
-    fn of(self, tag: u8) -> Option<&'a [u8]> {
-        (self.tag == tag).then_some(self.content)
     }
 }
 
@@ -150,6 +86,18 @@ mod tests {
         assert_eq!(of(Vec::new()).as_deref(), Some(""));
     }
 
+    /// The expected values follow RFC 2253, sections 2.3 and 2.4.
+    #[test]
+    fn uncommon_attributes_and_string_types_are_formatted() {
+        let attributes = vec![
+            (DnType::CustomDnType(vec![0, 9, 2342, 19_200_300, 100, 1, 25]), "example".into()),
+            (DnType::CustomDnType(vec![2, 25, u64::MAX]), "a".into()),
+            (DnType::CommonName, DnValue::UniversalString("a".try_into().unwrap())),
+        ];
+        let expected = "CN=#1c0400000061,2.25.18446744073709551615=#0c0161,DC=example";
+        assert_eq!(of(attributes).as_deref(), Some(expected));
+    }
+
     #[test]
     fn a_name_cannot_pretend_to_be_more_than_one() {
         let forged = of(vec![(DnType::CommonName, "billing,O=Example".into())]);
@@ -161,7 +109,7 @@ mod tests {
         for bytes in
             [&[0x30][..], &[0x30, 5, 1], &[0x30, 0x82, 1], &[0x30, 0x89, 255, 255, 255, 255, 255, 255, 255, 255, 255]]
         {
-            assert!(Value::take(&mut &*bytes).is_none(), "{bytes:?}");
+            assert!(subject(&bytes.into()).is_none(), "{bytes:?}");
         }
     }
 }

@@ -14,9 +14,10 @@
 pub(crate) mod fork;
 #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the door to the disk")]
 pub mod disk;
+pub mod simulated;
+pub(crate) mod replace;
 #[cfg(test)]
 mod tests;
-pub mod simulated;
 
 use std::fmt;
 use std::io;

@@ -11,7 +11,6 @@ use std::sync::{Arc, OnceLock};
 use crate::broker::group::member::{JoinSpec, MemberId};
 use crate::broker::group::offsets::Commit;
 use crate::broker::group::remote::admin_messages::{Findings, Inquiry};
-#[cfg(feature = "network")]
 use crate::broker::group::remote::member_messages::{Answer, Call};
 use crate::broker::group::remote::member_messages::{Arrival, Errand, Granted};
 use crate::broker::group::state_machine::Heartbeat;
@@ -318,7 +317,6 @@ impl Post {
 }
 
 /// The carrier's end.
-#[cfg(feature = "network")]
 impl Post {
     pub(crate) fn has_left(&self) -> bool {
         self.state.lock().has_left
@@ -411,7 +409,6 @@ impl Post {
     }
 }
 
-#[cfg(feature = "network")]
 impl State {
     /// Returns the partitions that are released by the errands numbered `number` and higher.
     fn released_from(&self, number: u64) -> BTreeSet<TopicIdPartition> {
@@ -424,7 +421,7 @@ impl State {
     }
 }
 
-#[cfg(all(test, feature = "network"))]
+#[cfg(test)]
 mod tests {
     use super::*;
 

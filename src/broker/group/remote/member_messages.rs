@@ -5,100 +5,94 @@ use std::collections::BTreeSet;
 use crate::broker::group::offsets::Commit;
 use crate::broker::group::state_machine::{MOVED, reason};
 use crate::broker::group::topic_metadata::TopicIdPartition;
-#[cfg(feature = "network")]
 use crate::broker::partition::atomic_batch::Parcel;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 
-/// How somebody comes to a group.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
-pub(crate) enum Arrival {
-    First,
-    /// After it was evicted: it takes nobody's name then.
-    Again,
-    /// To have the group for itself, as a queue does.
-    Alone,
-}
+rpc_messages!(
+    /// How somebody comes to a group.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    pub(crate) enum Arrival {
+        First,
+        /// After it was evicted: it takes nobody's name then.
+        Again,
+        /// To have the group for itself, as a queue does.
+        Alone,
+    }
 
-/// Something that a member has the coordinator do.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
-pub(crate) enum Errand {
-    Subscribe(BTreeSet<TopicId>),
-    Release(Vec<TopicIdPartition>),
-    /// The group has begun there.
-    Begin(TopicIdPartition, Offset),
-    /// With what is noted beside.
-    Commit(Vec<Commit>, String),
-    /// With an atomic batch: all of both, or nothing.
-    #[cfg(feature = "network")]
-    CommitWith(Vec<Commit>, Vec<Parcel>),
-}
+    /// Something that a member has the coordinator do.
+    #[derive(Clone, PartialEq, Eq, Debug)]
+    pub(crate) enum Errand {
+        Subscribe(BTreeSet<TopicId>),
+        Release(Vec<TopicIdPartition>),
+        /// The group has begun there.
+        Begin(TopicIdPartition, Offset),
+        /// With what is noted beside.
+        Commit(Vec<Commit>, String),
+        /// With an atomic batch: all of both, or nothing.
+        CommitWith(Vec<Commit>, Vec<Parcel>),
+    }
 
-/// What a member says. Nothing is waited for on the way: so whatever is not heard of is said again.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
-pub(crate) struct Call {
-    /// The last answer that it has heard.
-    pub(crate) heard: u64,
-    /// The number of the first errand; the others count on from there.
-    pub(crate) first: u64,
-    pub(crate) errands: Vec<Errand>,
-    /// It has polled since it said so last, or waits for records.
-    pub(crate) is_alive: bool,
-}
+    /// What a member says. Nothing is waited for on the way: so whatever is not heard of is said again.
+    #[derive(Clone, PartialEq, Eq, Debug)]
+    pub(crate) struct Call {
+        /// The last answer that it has heard.
+        pub(crate) heard: u64,
+        /// The number of the first errand; the others count on from there.
+        pub(crate) first: u64,
+        pub(crate) errands: Vec<Errand>,
+        /// It has polled since it said so last, or waits for records.
+        pub(crate) is_alive: bool,
+    }
 
-/// What it is told.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
-pub(crate) struct Answer {
-    /// Higher with each answer.
-    pub(crate) number: u64,
-    /// The number of the first errand that was not done.
-    pub(crate) done: u64,
-    pub(crate) generation: u32,
-    pub(crate) assigned: Vec<Granted>,
-    pub(crate) revoke: Vec<TopicIdPartition>,
-    /// What came of commits, by the errands' numbers.
-    pub(crate) commits: Vec<(u64, Result<(), Refused>)>,
-}
+    /// What it is told.
+    #[derive(Clone, PartialEq, Eq, Debug)]
+    pub(crate) struct Answer {
+        /// Higher with each answer.
+        pub(crate) number: u64,
+        /// The number of the first errand that was not done.
+        pub(crate) done: u64,
+        pub(crate) generation: u32,
+        pub(crate) assigned: Vec<Granted>,
+        pub(crate) revoke: Vec<TopicIdPartition>,
+        /// What came of commits, by the errands' numbers.
+        pub(crate) commits: Vec<(u64, Result<(), Refused>)>,
+    }
 
-/// A partition that is the member's from now on.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
-pub(crate) struct Granted {
-    pub(crate) place: TopicIdPartition,
-    /// Where the group goes on.
-    pub(crate) committed: Option<Offset>,
-    /// Where it has begun, if it has committed nothing.
-    pub(crate) begun: Option<Offset>,
-    /// What was noted with the commit.
-    pub(crate) metadata: String,
-}
+    /// A partition that is the member's from now on.
+    #[derive(Clone, PartialEq, Eq, Debug)]
+    pub(crate) struct Granted {
+        pub(crate) place: TopicIdPartition,
+        /// Where the group goes on.
+        pub(crate) committed: Option<Offset>,
+        /// Where it has begun, if it has committed nothing.
+        pub(crate) begun: Option<Offset>,
+        /// What was noted with the commit.
+        pub(crate) metadata: String,
+    }
 
-/// Why a coordinator does not do something.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
-pub(crate) enum Refused {
-    /// It is none, or none any more: another may be.
-    NotCoordinator,
-    Evicted {
-        reason: String,
-        may_rejoin: bool,
-    },
-    Revoked {
-        topic: String,
-        partition: PartitionId,
-    },
-    InUse,
-    Inconsistent {
-        reason: String,
-    },
-    Other(String),
-    /// Somebody reads for the group: so many.
-    NotEmpty(usize),
-}
+    /// Why a coordinator does not do something.
+    #[derive(Clone, PartialEq, Eq, Debug)]
+    pub(crate) enum Refused {
+        /// It is none, or none any more: another may be.
+        NotCoordinator,
+        Evicted {
+            reason: String,
+            may_rejoin: bool,
+        },
+        Revoked {
+            topic: String,
+            partition: PartitionId,
+        },
+        InUse,
+        Inconsistent {
+            reason: String,
+        },
+        Other(String),
+        /// Somebody reads for the group: so many.
+        NotEmpty(usize),
+    }
+);
 
 impl From<Error> for Refused {
     fn from(error: Error) -> Self {

@@ -1,7 +1,14 @@
 //! Group members whose coordinator is on another cluster node: their messages and their client side.
 
-#[cfg_attr(not(feature = "network"), allow(dead_code, reason = "it is said over the network"))]
+/// Derives serde's traits for each item, in builds that have the cluster. The encoding is postcard, so the order of fields
+/// and variants is part of the protocol between nodes.
+macro_rules! rpc_messages {
+    ($($item:item)*) => {$(
+        #[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+        $item
+    )*};
+}
+
 pub(crate) mod member_messages;
 pub(crate) mod admin_messages;
-#[cfg_attr(not(feature = "network"), allow(dead_code, reason = "the network carries it"))]
 pub(crate) mod client;

@@ -64,8 +64,7 @@ pub(crate) struct Heartbeat {
 
 /// How far a group is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[cfg_attr(any(feature = "json", feature = "network"), derive(serde::Serialize))]
-#[cfg_attr(feature = "network", derive(serde::Deserialize))]
+#[cfg_attr(any(feature = "json", feature = "network"), derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub enum GroupState {
     /// It has no members.
@@ -311,7 +310,6 @@ impl Coordinator {
     ///
     /// # Errors
     /// [`Error::Evicted`] if it is no member any more.
-    #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "guests come by the network"))]
     pub(crate) fn wish(
         &mut self,
         now: Duration,
@@ -412,7 +410,6 @@ impl Coordinator {
     }
 
     /// Whether the member has yet to get something that a consumer which is no guest is about to give up.
-    #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "guests come by the network"))]
     pub(crate) fn waits_for_hosts(&self, id: MemberId) -> bool {
         let lacks_some = |member: &Member| member.target.iter().any(|partition| !member.owned.contains(partition));
         self.members.get(&id).is_some_and(lacks_some)
@@ -424,13 +421,13 @@ impl Coordinator {
     ///
     /// # Errors
     /// [`Error::Evicted`] if it is no member any more.
-    #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "for members that come by the network"))]
     pub(crate) fn is_free_for_guests(&self, id: MemberId, partition: TopicIdPartition) -> Result<bool> {
         self.members.get(&id).filter(|member| member.is_here()).ok_or_else(|| self.evicted(id))?;
         Ok(self.owners.get(&partition).is_none_or(|owner| self.members[owner].spec.is_guest))
     }
 
     /// Whose a partition is, and in which generation.
+    #[cfg(test)]
     pub(crate) fn owner_of(&self, partition: TopicIdPartition) -> Option<(MemberId, u32)> {
         let owner = self.owners.get(&partition)?;
         Some((*owner, self.members[owner].generation))

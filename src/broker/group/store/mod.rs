@@ -126,7 +126,6 @@ impl MembershipStore {
     }
 
     /// Returns the offset to [wait for](Self::until_durable) before a member hears of the group's stored state.
-    #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "stored members come by the network"))]
     pub(crate) fn end_of(&self, name: &str) -> Offset {
         self.table.lock().groups.get(name).map_or(0, |entry| entry.end)
     }
@@ -186,7 +185,6 @@ impl MembershipStore {
     ///
     /// # Errors
     /// As [`Journal::until_synced`].
-    #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "stored members come by the network"))]
     pub(crate) async fn until_durable(&self, end: Offset) -> Result<()> {
         match self.journal.get() {
             Some(journal) => journal.until_synced(end).await,
@@ -303,15 +301,15 @@ impl Replay {
     fn read(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), Strange> {
         let malformed = Strange::Malformed("it is not an update of a group's members");
         self.log_bytes += record_size(key, value);
-        let name = std::str::from_utf8(after_version(key, VERSION, malformed)?).map_err(|_| malformed)?;
+        let name = after_version(key, VERSION, malformed)?.rest_text().ok_or(malformed)?;
         let expected = self.expected.take();
         let Some(value) = value else {
             self.groups.remove(name);
             return Ok(());
         };
-        let (index, rest) = after_version(value, VERSION, malformed)?.split_first_chunk().ok_or(malformed)?;
-        let (parts, part) = rest.split_first_chunk().ok_or(malformed)?;
-        let (index, parts) = (u32::from_le_bytes(*index), u32::from_le_bytes(*parts));
+        let mut reader = after_version(value, VERSION, malformed)?;
+        let (index, parts) = reader.u32().zip(reader.u32()).ok_or(malformed)?;
+        let part = reader.rest();
         if index >= parts {
             return Err(malformed);
         }

@@ -15,11 +15,11 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 
-use crate::broker::partition::producer_state::snapshot::replace_file;
 use crate::broker::partition::producer_state::state::NAMED;
 use crate::common::error::{Error, Result};
 use crate::common::types::{TopicId, check_name};
 use crate::platform::fs::Fs;
+use crate::platform::fs::replace::replace_file;
 use crate::platform::sync::plain::Mutex;
 
 /// The file (F-19), in the broker's directory.
@@ -59,7 +59,7 @@ pub(crate) struct ProducerIds {
     /// Ids without a name that are noted as given and are not. Held while more are noted; the table is locked under it.
     unnamed: Mutex<Range<i64>>,
     /// Who has the table, if not the file.
-    keeper: OnceLock<Weak<dyn Keeper>>,
+    pub(in crate::broker) keeper: OnceLock<Weak<dyn Keeper>>,
 }
 
 /// Keeps the table for several hosts.
@@ -100,7 +100,6 @@ impl ProducerIds {
     ///
     /// # Errors
     /// As [`open`](Self::open).
-    #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "only Kafka's clients have no names"))]
     pub(crate) fn unnamed(&self) -> Result<i64> {
         let mut unnamed = self.unnamed.lock();
         if unnamed.is_empty() {
@@ -111,13 +110,6 @@ impl ProducerIds {
             })?;
         }
         Ok(unnamed.next().expect("there are some"))
-    }
-
-    /// From now on the table is another's.
-    #[cfg(feature = "network")]
-    pub(crate) fn set_keeper(&self, keeper: Weak<dyn Keeper>) {
-        let is_first = self.keeper.set(keeper).is_ok();
-        assert!(is_first, "a broker became a node twice");
     }
 
     /// Changes the table, and notes it durably.

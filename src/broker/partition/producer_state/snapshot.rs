@@ -8,15 +8,16 @@
 //!   from its start.
 
 use std::collections::VecDeque;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::broker::partition::producer_state::state::{BATCHES_KEPT, Entry, KnownBatch, ProducerStates};
 use crate::broker::partition::producer_state::transactions::OpenTransactions;
+use crate::common::byte_reader::ByteReader;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp, TopicId};
 use crate::platform::fs::Fs;
+use crate::platform::fs::replace::replace_file;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::storage::control_file::Owner;
@@ -240,26 +241,6 @@ impl Snapshots {
     }
 }
 
-/// Puts a file in the place of the one with that name, so that a crash leaves the old one or the new one, whole.
-///
-/// # Errors
-/// [`Error::Io`], [`Error::StorageFull`]: the old one is there, or the new one may be.
-pub(crate) fn replace_file(fs: &dyn Fs, dir: &Path, new: &str, path: &Path, bytes: &[u8]) -> Result<()> {
-    let new = dir.join(new);
-    let write = || -> io::Result<()> {
-        match fs.remove(&new) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        let file = fs.create(&new)?;
-        file.write_at(bytes, 0)?;
-        file.sync_data()?;
-        fs.rename(&new, path)?;
-        fs.sync_dir(dir)
-    };
-    write().map_err(|e| Error::io("write", path, e))
-}
-
 /// Returns a snapshot without producers: the log is then read for them from `offset` on.
 pub(crate) fn empty(offset: Offset, owner: Owner) -> Vec<u8> {
     encode(&ProducerStates::default(), offset, owner)
@@ -321,7 +302,7 @@ fn decode(bytes: &[u8], offset: Offset, owner: Owner) -> Found {
     if bytes.len() < HEADER_LEN || &bytes[..MAGIC.len()] != MAGIC {
         return Found::Broken;
     }
-    let mut head = Reader(&bytes[MAGIC.len()..]);
+    let mut head = ByteReader::new(&bytes[MAGIC.len()..]);
     let (Some(version), Some(crc)) = (head.u32(), head.u32()) else { return Found::Broken };
     if crc != checksum(bytes) {
         return Found::Broken;
@@ -333,20 +314,20 @@ fn decode(bytes: &[u8], offset: Offset, owner: Owner) -> Found {
 }
 
 /// What stands behind the checksum; `None` if it is not this partition's, or makes no sense.
-fn decode_body(mut bytes: Reader<'_>, version: u32, offset: Offset, owner: Owner) -> Option<ProducerStates> {
-    let is_ours = TopicId(u128::from_le_bytes(bytes.take()?)) == owner.topic && bytes.u32()? == owner.partition;
+fn decode_body(mut bytes: ByteReader<'_>, version: u32, offset: Offset, owner: Owner) -> Option<ProducerStates> {
+    let is_ours = TopicId(bytes.u128()?) == owner.topic && bytes.u32()? == owner.partition;
     let count = bytes.u32()?;
     if !is_ours || bytes.u64()? != offset {
         return None;
     }
     let mut states = ProducerStates::default();
     for _ in 0..count {
-        let id = i64::from_le_bytes(bytes.take()?);
-        let (seen, end) = (Timestamp(i64::from_le_bytes(bytes.take()?)), bytes.u64()?);
-        let (number, epoch) = (bytes.u64()?, i16::from_le_bytes(bytes.take()?));
-        let [flags, count] = bytes.take()?;
+        let id = bytes.i64()?;
+        let (seen, end) = (Timestamp(bytes.i64()?), bytes.u64()?);
+        let (number, epoch) = (bytes.u64()?, bytes.i16()?);
+        let [flags, count] = bytes.array()?;
         bytes.u32()?;
-        let batches = (0..count).map(|_| bytes.batch()).collect::<Option<Vec<_>>>()?;
+        let batches = (0..count).map(|_| decode_batch(&mut bytes)).collect::<Option<Vec<_>>>()?;
         let last_number = (flags & HAS_NUMBER != 0).then_some(number);
         if batches.len() > BATCHES_KEPT {
             return None;
@@ -354,37 +335,17 @@ fn decode_body(mut bytes: Reader<'_>, version: u32, offset: Offset, owner: Owner
         states.entries.insert(id, Entry { epoch, batches, seen, end, last_number });
     }
     if version > PLAIN_VERSION {
-        states.transactions.coordinator = i32::from_le_bytes(bytes.take()?);
-        while !bytes.0.is_empty() {
-            let id = i64::from_le_bytes(bytes.take()?);
-            states.transactions.open.insert(id, i16::from_le_bytes(bytes.take()?));
+        states.transactions.coordinator = bytes.i32()?;
+        while !bytes.is_empty() {
+            let id = bytes.i64()?;
+            states.transactions.open.insert(id, bytes.i16()?);
         }
     }
-    bytes.0.is_empty().then_some(states)
+    bytes.is_empty().then_some(states)
 }
 
-/// Little-endian numbers, one after the other.
-struct Reader<'a>(&'a [u8]);
-
-impl Reader<'_> {
-    fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let (first, rest) = self.0.split_first_chunk()?;
-        self.0 = rest;
-        Some(*first)
-    }
-
-    fn u32(&mut self) -> Option<u32> {
-        self.take().map(u32::from_le_bytes)
-    }
-
-    fn u64(&mut self) -> Option<u64> {
-        self.take().map(u64::from_le_bytes)
-    }
-
-    fn batch(&mut self) -> Option<KnownBatch> {
-        let (first, last) = (i32::from_le_bytes(self.take()?), i32::from_le_bytes(self.take()?));
-        Some(KnownBatch { first, last, base_offset: self.u64()? })
-    }
+fn decode_batch(bytes: &mut ByteReader<'_>) -> Option<KnownBatch> {
+    Some(KnownBatch { first: bytes.i32()?, last: bytes.i32()?, base_offset: bytes.u64()? })
 }
 
 #[cfg(test)]

@@ -7,15 +7,10 @@
 
 use std::collections::BTreeMap;
 
-#[cfg(feature = "network")]
 use crate::batch::BatchView;
-#[cfg(feature = "network")]
 use crate::batch::header::TRANSACTIONAL_BIT;
-#[cfg(feature = "network")]
 use crate::batch::txn_marker::coordinator_of;
-#[cfg(feature = "network")]
 use crate::common::error::{Error, Result};
-#[cfg(feature = "network")]
 use crate::common::types::TopicPartition;
 
 /// Who may write to a partition in a transaction.
@@ -28,7 +23,6 @@ pub(crate) struct OpenTransactions {
     pub(crate) open: BTreeMap<i64, i16>,
 }
 
-#[cfg(feature = "network")]
 impl OpenTransactions {
     /// Admits a producer until a marker comes.
     ///
@@ -76,7 +70,7 @@ impl OpenTransactions {
     }
 }
 
-#[cfg(all(test, feature = "network"))]
+#[cfg(test)]
 mod tests {
     // A batch that comes behind the abort of its transaction is read as if it counted; one that is refused without a
     // reason aborts a transaction that was sound.

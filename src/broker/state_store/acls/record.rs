@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use crate::broker::auth::acl::{Acl, Permission};
 use crate::broker::auth::resource::{NameMatch, Operation, ResourceKind, ResourcePattern};
 use crate::broker::state_store::changelog::{Change, Strange, after_version};
+use crate::common::byte_reader::ByteReader;
 
 const KEY: u16 = 1; // F-24
 const VALUE: u16 = 1; // F-24
@@ -58,32 +59,26 @@ fn encode_key(acl: &Acl) -> Vec<u8> {
     key
 }
 
-fn decode_acl(rest: &[u8]) -> Option<Acl> {
-    let ([kind, matches, operation, permission, family], rest) = rest.split_first_chunk()?;
-    let (host, rest) = match family {
-        0 => (None, rest),
-        4 => rest.split_first_chunk::<4>().map(|(host, rest)| (Some(IpAddr::from(*host)), rest))?,
-        6 => rest.split_first_chunk::<16>().map(|(host, rest)| (Some(IpAddr::from(*host)), rest))?,
+fn decode_acl(mut reader: ByteReader<'_>) -> Option<Acl> {
+    let [kind, matches, operation, permission, family] = reader.array()?;
+    let host = match family {
+        0 => None,
+        4 => Some(IpAddr::from(reader.array::<4>()?)),
+        6 => Some(IpAddr::from(reader.array::<16>()?)),
         _ => return None,
     };
-    let (len, rest) = rest.split_first_chunk()?;
-    let (name, principal) = rest.split_at_checked(usize::try_from(u32::from_le_bytes(*len)).ok()?)?;
     let resource = ResourcePattern {
-        kind: ResourceKind::from_code(*kind)?,
-        name: text(name)?.into(),
-        matches: NameMatch::from_code(*matches)?,
+        kind: ResourceKind::from_code(kind)?,
+        name: reader.prefixed_text()?.into(),
+        matches: NameMatch::from_code(matches)?,
     };
     Some(Acl {
         resource,
-        principal: text(principal)?.parse().ok()?,
+        principal: reader.rest_text()?.parse().ok()?,
         host,
-        operation: Operation::from_code(*operation)?,
-        permission: Permission::from_code(*permission)?,
+        operation: Operation::from_code(operation)?,
+        permission: Permission::from_code(permission)?,
     })
-}
-
-fn text(bytes: &[u8]) -> Option<&str> {
-    std::str::from_utf8(bytes).ok()
 }
 
 #[cfg(test)]

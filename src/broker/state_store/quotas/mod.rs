@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::quota::{Limiter, Quota, QuotaEntity};
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::partition::Holder;
+use crate::broker::partition::linger::Holder;
 use crate::broker::state_store::changelog::{Change, Strange};
 use crate::broker::state_store::quotas::record::Entry;
 use crate::broker::state_store::table::{Ledger, Table};

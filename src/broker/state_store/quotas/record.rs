@@ -3,6 +3,7 @@
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::quota::{Quota, QuotaEntity};
 use crate::broker::state_store::changelog::{Change, Strange, after_version};
+use crate::common::byte_reader::ByteReader;
 use crate::common::types::TopicName;
 
 const KEY: u16 = 1; // F-25
@@ -73,39 +74,31 @@ fn encode_quota(quota: &Quota) -> Vec<u8> {
     [&VALUE.to_le_bytes()[..], limits.as_flattened()].concat()
 }
 
-fn decode_entity(rest: &[u8]) -> Option<QuotaEntity> {
+fn decode_entity(mut reader: ByteReader<'_>) -> Option<QuotaEntity> {
     let principal = |name: Option<&str>| name.map(str::parse).transpose().ok();
-    let (kind, rest) = rest.split_first()?;
-    let (first, rest) = decode_name(rest)?;
-    let (entity, rest) = match *kind {
-        OF_PRINCIPAL => (QuotaEntity::Principal(principal(first)?), rest),
-        OF_CLIENT => (QuotaEntity::Client(first.map(Into::into)), rest),
+    let (kind, first) = (reader.u8()?, decode_name(&mut reader)?);
+    let entity = match kind {
+        OF_PRINCIPAL => QuotaEntity::Principal(principal(first)?),
+        OF_CLIENT => QuotaEntity::Client(first.map(Into::into)),
         OF_PRINCIPAL_CLIENT => {
-            let (second, rest) = decode_name(rest)?;
-            (QuotaEntity::PrincipalClient(principal(first)?, second.map(Into::into)), rest)
+            QuotaEntity::PrincipalClient(principal(first)?, decode_name(&mut reader)?.map(Into::into))
         }
-        OF_TOPIC => (QuotaEntity::Topic(first.map(TopicName::new).transpose().ok()?), rest),
+        OF_TOPIC => QuotaEntity::Topic(first.map(TopicName::new).transpose().ok()?),
         _ => return None,
     };
-    rest.is_empty().then_some(entity)
+    reader.is_empty().then_some(entity)
 }
 
-fn decode_name(bytes: &[u8]) -> Option<(Option<&str>, &[u8])> {
-    let (len, rest) = bytes.split_first_chunk()?;
-    match u32::from_le_bytes(*len) {
-        EACH => Some((None, rest)),
-        len => {
-            let (name, rest) = rest.split_at_checked(usize::try_from(len).ok()?)?;
-            Some((Some(std::str::from_utf8(name).ok()?), rest))
-        }
+fn decode_name<'a>(reader: &mut ByteReader<'a>) -> Option<Option<&'a str>> {
+    match reader.u32()? {
+        EACH => Some(None),
+        len => reader.text(len).map(Some),
     }
 }
 
-fn decode_quota(rest: &[u8]) -> Option<Quota> {
-    let (limits, _) = rest.as_chunks();
-    let [produce_bytes, fetch_bytes, requests] =
-        limits.first_chunk()?.map(|limit| Some(u64::from_le_bytes(limit)).filter(|limit| *limit != NO_LIMIT));
-    Some(Quota { produce_bytes, fetch_bytes, requests })
+fn decode_quota(mut reader: ByteReader<'_>) -> Option<Quota> {
+    let mut limit = || reader.u64().map(|limit| (limit != NO_LIMIT).then_some(limit));
+    Some(Quota { produce_bytes: limit()?, fetch_bytes: limit()?, requests: limit()? })
 }
 
 #[cfg(test)]

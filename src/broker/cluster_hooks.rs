@@ -1,0 +1,42 @@
+//! The interface between the core and the cluster.
+
+use std::sync::{Arc, OnceLock, Weak};
+
+use crate::broker::group::remote::client::Carrier;
+use crate::broker::partition::producer_state::ids::Keeper;
+use crate::broker::partition::replication::Replication;
+
+/// The three places where a cluster node, or a cluster client, takes over work from a standalone broker.
+///
+/// The core knows the cluster only through these three traits. Each hook is set once, while the broker opens and before
+/// the application gets its handle. They become available in this order:
+///
+/// 1. [`Replication`], before any topic is opened. From then on, appends and topic changes are proposed to Raft instead
+///    of being applied directly.
+/// 2. [`Keeper`], before the node's tasks start. It keeps the producer ID table in a replicated topic, so it needs
+///    replication.
+/// 3. [`Carrier`], once the tasks run, because it spawns tasks of its own. It forwards group operations to the node that
+///    is the coordinator. Simulated nodes have no consumers, and leave it unset.
+///
+/// The last two are weak references, because their owners hold the broker's topic registry.
+pub(crate) struct ClusterHooks<'a> {
+    pub(super) replication: &'a OnceLock<Arc<dyn Replication>>,
+    pub(super) producer_ids: &'a OnceLock<Weak<dyn Keeper>>,
+    pub(super) group_transport: &'a OnceLock<Weak<dyn Carrier>>,
+}
+
+impl ClusterHooks<'_> {
+    pub(crate) fn set_replication(&self, replication: Arc<dyn Replication>) {
+        assert!(self.replication.set(replication).is_ok(), "the replication hook was set twice");
+    }
+
+    pub(crate) fn set_producer_ids(&self, store: Weak<dyn Keeper>) {
+        assert!(self.replication.get().is_some(), "the producer ID hook was set before the replication hook");
+        assert!(self.producer_ids.set(store).is_ok(), "the producer ID hook was set twice");
+    }
+
+    pub(crate) fn set_group_transport(&self, transport: Weak<dyn Carrier>) {
+        assert!(self.producer_ids.get().is_some(), "the group hook was set before the producer ID hook");
+        assert!(self.group_transport.set(transport).is_ok(), "the group hook was set twice");
+    }
+}

@@ -1,0 +1,45 @@
+//! Atomic file replacement: after a crash, the file has either its old or its new content, complete.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::common::error::{Error, Result};
+use crate::platform::fs::Fs;
+
+/// Replaces `path` with `bytes`, through the file `temporary` in `dir`. `dir` must be the directory of `path`.
+///
+/// # Errors
+/// [`Error::Io`], [`Error::StorageFull`]. The file may then have the old or the new content.
+pub(crate) fn replace_file(fs: &dyn Fs, dir: &Path, temporary: &str, path: &Path, bytes: &[u8]) -> Result<()> {
+    let replaced = StagedFile::write(fs, dir, temporary, bytes).and_then(|staged| staged.commit(path));
+    replaced.map_err(|e| Error::io("write", path, e))
+}
+
+/// New content that is fsynced under a temporary name. For callers that must act between the two steps of
+/// [`replace_file`], or know which one failed.
+pub(crate) struct StagedFile<'a> {
+    fs: &'a dyn Fs,
+    dir: &'a Path,
+    temporary: PathBuf,
+}
+
+impl<'a> StagedFile<'a> {
+    /// Writes and fsyncs the temporary file, replacing one that a crash left. A failure leaves the target unchanged.
+    pub(crate) fn write(fs: &'a dyn Fs, dir: &'a Path, temporary: &str, bytes: &[u8]) -> io::Result<Self> {
+        let temporary = dir.join(temporary);
+        match fs.remove(&temporary) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        let file = fs.create(&temporary)?;
+        file.write_at(bytes, 0)?;
+        file.sync_data()?;
+        Ok(Self { fs, dir, temporary })
+    }
+
+    /// Renames the temporary file to `path` and fsyncs the directory. After a failure, either content may be on disk.
+    pub(crate) fn commit(self, path: &Path) -> io::Result<()> {
+        self.fs.rename(&self.temporary, path)?;
+        self.fs.sync_dir(self.dir)
+    }
+}

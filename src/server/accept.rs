@@ -1,0 +1,108 @@
+//! The accept loop of a listener. It starts one task for each connection.
+
+#![allow(clippy::disallowed_types, reason = "the server owns the sockets")]
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::kafka::context::connection_state::Peer;
+use crate::net::security::auth_state::Standing;
+use crate::net::task::{caught, unless};
+use crate::server::connection::End;
+use crate::server::http_connection::serve_page;
+use crate::server::kafka_connection::converse;
+use crate::server::listener_state::{Door, Place, count};
+
+/// How long accepting waits after it failed: mostly no descriptor is left, and the next try would fail as well.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
+
+/// A listener and its place inside: the address is free before anybody hears that it has left.
+pub(super) struct Listening {
+    pub(super) listener: TcpListener,
+    pub(super) place: Place,
+}
+
+pub(super) async fn accept(listening: Listening) {
+    let Listening { listener, place } = &listening;
+    let door = &place.door;
+    let mut shut = door.is_shut.subscribe();
+    while let Some(accepted) = unless(until_true(&mut shut), listener.accept()).await {
+        let Ok((stream, address)) = accepted else {
+            sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        // An IPv4 client has one address, also where the listener speaks IPv6.
+        let Some(theirs) = door.enter(Some(address.ip().to_canonical())) else {
+            count(&door.counts.refused);
+            event!(target: "headwater::network::transport", WARN, "a connection was one too many", peer = address);
+            continue;
+        };
+        count(&door.counts.accepted);
+        let id = theirs.id;
+        let task = tokio::spawn(async move {
+            let mut stream = stream;
+            let ended = caught(serve(&mut stream, address, &theirs.door)).await.map_err(End::from);
+            let counts = &theirs.door.counts;
+            match ended.flatten() {
+                Err(End::Refused(refusal)) => {
+                    count(&counts.malformed);
+                    event!(target: "headwater::network::transport", WARN, "a connection was refused", peer = address, reason = refusal);
+                }
+                Err(End::Late) => {
+                    count(&counts.late);
+                    event!(target: "headwater::network::transport", WARN, "a connection was closed for being slow", peer = address);
+                }
+                Err(End::Denied) => {
+                    count(&counts.denied);
+                    event!(target: "headwater::network::transport", WARN, "a connection was closed without a login", peer = address);
+                }
+                Err(End::Panicked) => {
+                    count(&counts.panics);
+                    event!(target: "headwater::network::transport", ERROR, "a connection was closed by a panic", peer = address);
+                }
+                Err(End::Broken(error)) => {
+                    event!(target: "headwater::network::transport", DEBUG, "a connection has broken", peer = address, reason = error)
+                }
+                Ok(()) => {}
+            }
+            // When the client sees its connection closed, that is counted, and there is room for another.
+            drop(theirs);
+            drop(stream);
+        });
+        // It may have left already.
+        if let Some(handle) = door.inside.lock().tasks.get_mut(&id) {
+            *handle = Some(task.abort_handle());
+        }
+    }
+}
+
+/// Takes one client in, and answers it until it goes, is refused, or is too late.
+async fn serve(socket: &mut TcpStream, address: SocketAddr, door: &Door) -> Result<(), End> {
+    socket.set_nodelay(true)?;
+    let reached = socket.local_addr()?;
+    let late = Instant::now() + door.caps.frame_timeout;
+    let mut shut = door.is_shut.subscribe();
+    let accepting = unless(until_true(&mut shut), timeout_at(late, door.encryption.accept(socket)));
+    let Some(accepted) = accepting.await else { return Ok(()) };
+    let (mut stream, principal) = accepted.map_err(|_| End::Late)?.map_err(|_| End::Denied)?;
+    // By whichever name it logs in, where it has to: not by that of its certificate.
+    let standing = if door.settings.sasl.is_some() { Standing::default() } else { Standing::known(principal) };
+    let peer = Arc::new(Peer::new(address, reached, standing));
+    let served = match &door.settings.pages {
+        Some(pages) => Box::pin(serve_page(&mut stream, &peer, door, &**pages)).await,
+        None => converse(&mut stream, &peer, door).await,
+    };
+    stream.say_goodbye().await;
+    served
+}
+
+/// Is ready when the door is shut.
+pub(super) async fn until_true(is_shut: &mut watch::Receiver<bool>) {
+    // An error says that the door is gone.
+    let _ = is_shut.wait_for(|is_shut| *is_shut).await;
+}

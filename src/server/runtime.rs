@@ -1,0 +1,152 @@
+//! The tokio runtime that serves all listeners of a broker.
+
+#![allow(clippy::disallowed_types, reason = "the door to sockets")]
+
+use std::future::Future;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::TcpSocket;
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::sleep;
+
+use crate::kafka::context::executor::{Host, Task};
+use crate::kafka::context::server_state::Served;
+use crate::kafka::context::settings::PortSettings;
+use crate::kafka::fault::Script;
+use crate::net::stream::Encryption;
+use crate::platform::sync::plain::Mutex;
+use crate::ring::Notify;
+use crate::server::accept::{Listening, accept};
+use crate::server::http_connection::look_on;
+use crate::server::listener_state::{Caps, Counts, Door, PAGES_MAX};
+use crate::server::memory_pool::Memory;
+
+/// Connections that the system keeps until they are accepted.
+const BACKLOG: u32 = 1024;
+/// Requests that wait for the disk, each with a thread of its own; more wait for their turn without one.
+const BLOCKED_MAX: usize = 128;
+/// Threads besides those: one for each core, and some to spare. Without one that is free nobody would be served.
+const THREADS_SPARE: usize = 32;
+
+/// The threads of one broker's ports, and their memory.
+#[derive(Debug)]
+pub(crate) struct Transport {
+    runtime: Runtime,
+    pub(super) memory: Memory,
+}
+
+impl Transport {
+    /// Starts the threads. `memory` is what requests and answers may take, in bytes.
+    ///
+    /// # Errors
+    /// If the system has none to give.
+    pub(crate) fn start(memory: usize) -> io::Result<Self> {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let builder = &mut Builder::new_multi_thread();
+        let builder = builder.worker_threads(cores.clamp(2, 4)).max_blocking_threads(BLOCKED_MAX + THREADS_SPARE);
+        let runtime = builder.thread_name("headwater-network").enable_all().build()?;
+        Ok(Self { runtime, memory: Memory::new(memory) })
+    }
+
+    /// A door for one more port.
+    pub(crate) fn door(
+        &self,
+        served: &Arc<Served>,
+        mut settings: PortSettings,
+        encryption: Encryption,
+        caps: Caps,
+    ) -> Door {
+        // A longer one would never find room.
+        settings.limits.request_bytes = settings.limits.request_bytes.min(self.memory.longest);
+        Door {
+            served: Arc::downgrade(served),
+            settings: Arc::new(settings),
+            encryption,
+            memory: self.memory.clone(),
+            making: Semaphore::new(PAGES_MAX),
+            caps,
+            is_shut: watch::Sender::new(false),
+            inside: Mutex::default(),
+            left: Notify::new(),
+            counts: Counts::default(),
+            script: Script::new(),
+        }
+    }
+
+    /// What requests may use of it.
+    pub(crate) fn host(&self) -> Box<dyn Host> {
+        let (blocked, computing) = (Semaphore::new(BLOCKED_MAX), Semaphore::new(1));
+        Box::new(Threads { blocked, computing })
+    }
+
+    /// Listens, and serves whoever comes, until the door is shut.
+    ///
+    /// # Errors
+    /// What the system says.
+    pub(crate) fn listen(&self, address: SocketAddr, door: &Arc<Door>) -> io::Result<SocketAddr> {
+        let _context = self.runtime.enter();
+        let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+        // Elsewhere it would let two listen at once.
+        #[cfg(unix)]
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        let listener = socket.listen(BACKLOG)?;
+        let address = listener.local_addr()?;
+        let place = door.enter(None).expect("nobody else has come in");
+        self.runtime.spawn(accept(Listening { listener, place }));
+        if let Some(pages) = &door.settings.pages
+            && let Some(interval) = pages.interval()
+        {
+            let place = door.enter(None).expect("it is no connection");
+            self.runtime.spawn(look_on(place, Arc::clone(pages), interval));
+        }
+        Ok(address)
+    }
+
+    /// Ends everything, and waits for nothing: each task ends where it waits next.
+    pub(crate) fn end(self) {
+        self.runtime.shutdown_background();
+    }
+}
+
+/// The runtime as requests see it.
+struct Threads {
+    /// Places for those who wait for the disk.
+    blocked: Semaphore,
+    /// The place for whoever takes the processor.
+    computing: Semaphore,
+}
+
+impl Threads {
+    /// Does the work here, once there is a place. The thread's other tasks have another one meanwhile.
+    async fn run(&self, places: &Semaphore, work: &mut (dyn FnMut() + Send)) {
+        let _place = places.acquire().await;
+        tokio::task::block_in_place(work);
+        // This thread may no longer be a worker, so the runtime can shut down under it, and a timer would then panic.
+        // After the yield the task continues on a worker, or is dropped with the runtime.
+        tokio::task::yield_now().await;
+    }
+}
+
+impl Host for Threads {
+    fn block<'a>(&'a self, work: &'a mut (dyn FnMut() + Send)) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
+        Box::pin(self.run(&self.blocked, work))
+    }
+
+    fn compute<'a>(&'a self, work: &'a mut (dyn FnMut() + Send)) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
+        Box::pin(self.run(&self.computing, work))
+    }
+
+    fn is_busy(&self) -> bool {
+        self.blocked.available_permits() == 0
+    }
+
+    fn sleep(&self, time: Duration) -> Task {
+        Box::pin(sleep(time))
+    }
+}

@@ -1,0 +1,156 @@
+//! The header in the first page of a segment file.
+
+use std::io;
+
+use crate::common::types::{Offset, Timestamp, TopicId};
+use crate::platform::fs::File;
+use crate::storage::control_file::Owner;
+
+const MAGIC: &[u8; 8] = b"HWSEGMT\0"; // F-7
+const VERSION_PLAIN: u32 = 1; // F-18
+const VERSION_COMPACTED: u32 = 2; // F-18, F-22
+pub(super) const CRC_AT: usize = 64;
+const HEADER_USED: usize = CRC_AT + 4;
+const COMPACTED_CRC_AT: usize = 96; // F-22
+const COMPACTED_USED: usize = COMPACTED_CRC_AT + 4;
+
+/// What the first page of a segment says.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Header {
+    /// Tells this life of the file from every other: tags and checksums of frames depend on it.
+    pub(crate) generation: u64,
+    /// The first offset.
+    pub(crate) base_offset: Offset,
+    /// The file's size in bytes.
+    pub(crate) bytes: u64,
+    /// Whose it is.
+    pub(crate) owner: Owner,
+    /// What compaction says of it, if it has been there.
+    pub(crate) compacted: Option<Compacted>,
+}
+
+/// What a compacted segment says of itself (F-22). Its offsets may have gaps, its frames have none: they stand back to
+/// back up to the very end of the file, so a batch that is missing is a hole in the bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Compacted {
+    /// The offset behind the last that it stands for, whether or not its record is still there: the next segment's
+    /// base.
+    pub(crate) end_offset: Offset,
+    /// Below it no key has a record that a later one supersedes, the later one being below it too.
+    pub(crate) clean_to: Offset,
+    /// From when on the first of its dated tombstones may go; [`NEVER`] where it has none.
+    pub(crate) tombstones_go: Timestamp,
+    /// Whether batches with a producer id are in it.
+    pub(crate) has_producers: bool,
+    /// Whether it may hold stubs: superseded records without their value, which an earlier release left in the last batch
+    /// of a producer. Readers take them for tombstones.
+    pub(crate) may_have_stubs: bool,
+}
+
+/// No tombstone has a date.
+pub(crate) const NEVER: Timestamp = Timestamp(i64::MAX);
+
+/// Why a file is not a segment of this partition.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum NoHeader {
+    /// A later release wrote it.
+    Version(u32),
+    /// It is not what was written.
+    Damaged(&'static str),
+}
+
+impl Header {
+    /// The file's first bytes; the rest of the page is zeros.
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut bytes = vec![0; if self.compacted.is_some() { COMPACTED_USED } else { HEADER_USED }];
+        let version = if self.compacted.is_some() { VERSION_COMPACTED } else { VERSION_PLAIN };
+        bytes[..8].copy_from_slice(MAGIC);
+        bytes[8..12].copy_from_slice(&version.to_le_bytes());
+        bytes[12..16].copy_from_slice(&self.owner.partition.to_le_bytes());
+        bytes[16..24].copy_from_slice(&self.generation.to_le_bytes());
+        bytes[24..32].copy_from_slice(&self.base_offset.to_le_bytes());
+        bytes[32..40].copy_from_slice(&self.bytes.to_le_bytes());
+        bytes[40..56].copy_from_slice(&self.owner.topic.0.to_le_bytes());
+        let crc = crc32fast::hash(&bytes[..CRC_AT]);
+        bytes[CRC_AT..HEADER_USED].copy_from_slice(&crc.to_le_bytes());
+        if let Some(compacted) = &self.compacted {
+            compacted.encode(&mut bytes);
+        }
+        bytes
+    }
+
+    /// Reads the header of the segment that should begin at `base_offset`.
+    pub(crate) fn read(file: &dyn File, base_offset: Offset, owner: Owner) -> io::Result<Result<Self, NoHeader>> {
+        let mut bytes = [0; COMPACTED_USED];
+        let read = file.read_at(&mut bytes, 0)?;
+        Ok(Self::decode(&bytes[..read], base_offset, owner))
+    }
+
+    pub(super) fn decode(bytes: &[u8], base_offset: Offset, owner: Owner) -> Result<Self, NoHeader> {
+        if bytes.len() < COMPACTED_USED {
+            return Err(NoHeader::Damaged("it ends inside its header"));
+        }
+        if &bytes[..8] != MAGIC {
+            return Err(NoHeader::Damaged("it does not begin as a segment does"));
+        }
+        if small(bytes, CRC_AT) != crc32fast::hash(&bytes[..CRC_AT]) {
+            return Err(NoHeader::Damaged("its header's checksum does not hold"));
+        }
+        let compacted = match small(bytes, 8) {
+            VERSION_PLAIN => None,
+            VERSION_COMPACTED => Some(Compacted::decode(bytes).map_err(NoHeader::Damaged)?),
+            version => return Err(NoHeader::Version(version)),
+        };
+        let topic = TopicId(u128::from_le_bytes(bytes[40..56].try_into().expect("16 bytes")));
+        let header = Self {
+            generation: number(bytes, 16),
+            base_offset: number(bytes, 24),
+            bytes: number(bytes, 32),
+            owner: Owner { topic, partition: small(bytes, 12) },
+            compacted,
+        };
+        if header.owner != owner {
+            return Err(NoHeader::Damaged("it belongs to another partition"));
+        }
+        if header.base_offset != base_offset {
+            return Err(NoHeader::Damaged("its header names another base offset than its file"));
+        }
+        Ok(header)
+    }
+}
+
+impl Compacted {
+    pub(super) fn encode(&self, bytes: &mut [u8]) {
+        let flags = u32::from(self.has_producers) | u32::from(self.has_producers && !self.may_have_stubs) << 1;
+        bytes[68..72].copy_from_slice(&flags.to_le_bytes());
+        bytes[72..80].copy_from_slice(&self.end_offset.to_le_bytes());
+        bytes[80..88].copy_from_slice(&self.clean_to.to_le_bytes());
+        bytes[88..96].copy_from_slice(&self.tombstones_go.0.to_le_bytes());
+        let crc = crc32fast::hash(&bytes[..COMPACTED_CRC_AT]);
+        bytes[COMPACTED_CRC_AT..].copy_from_slice(&crc.to_le_bytes());
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
+        if small(bytes, COMPACTED_CRC_AT) != crc32fast::hash(&bytes[..COMPACTED_CRC_AT]) {
+            return Err("the checksum of what compaction wrote into its header does not hold");
+        }
+        Ok(Self {
+            end_offset: number(bytes, 72),
+            clean_to: number(bytes, 80),
+            tombstones_go: Timestamp(number(bytes, 88).cast_signed()),
+            has_producers: small(bytes, 68) & 1 != 0,
+            may_have_stubs: small(bytes, 68) & 0b11 == 1,
+        })
+    }
+}
+
+pub(super) fn number(bytes: &[u8], at: usize) -> u64 {
+    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"))
+}
+
+fn small(bytes: &[u8], at: usize) -> u32 {
+    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("4 bytes"))
+}
+
+/// The newest version of a segment that this release reads.
+pub(crate) const VERSION_SUPPORTED: u32 = VERSION_COMPACTED;
