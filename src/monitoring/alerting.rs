@@ -1,5 +1,5 @@
-//! What is compared at each pass of the housekeeper, and told where it has changed: groups that fall behind, a disk
-//! budget that is about to be spent, and all figures where somebody records them.
+//! Periodic checks that run with each housekeeping pass: consumer lag alerts, disk budget alerts, and export to the
+//! `metrics` recorder.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -19,30 +19,31 @@ use crate::monitoring::{DiskSnapshot, GroupSnapshot, Snapshot};
 use crate::platform::sync::plain::Mutex;
 
 impl Broker {
-    /// Listens to what the broker's keeper should know, from now on: see [`Alert`]. Each listener hears all of it; one
-    /// that does not read holds nobody up, and misses the oldest. After the broker is closed it hears the end.
+    /// Subscribes to the broker's operational alerts: see [`Alert`]. Every subscriber receives every alert. A
+    /// subscriber that falls behind does not block the broker; it misses the oldest alerts. The subscription ends when
+    /// the broker closes.
     ///
-    /// The alerts of recovery and of corruption are kept while the broker is open: a later listener hears them first.
+    /// Recovery and corruption alerts are retained while the broker is open, so a later subscriber receives them first.
     ///
-    /// A fence and an eviction are told when they happen. How far groups are behind, and how full the disk budget is,
-    /// is looked at in each round of [housekeeping](crate::BrokerBuilder::housekeeping_interval).
+    /// Partition failures and member evictions are reported immediately. Consumer lag and disk budget usage are checked
+    /// in each [housekeeping](crate::BrokerBuilder::housekeeping_interval) pass.
     ///
     /// ```
-    /// use headwater::{Alert, Broker, GroupLimit, Record, Start};
+    /// use headwater::{Alert, Broker, LagThreshold, Record, Start};
     /// # fn main() -> headwater::Result<()> {
     /// let broker = Broker::in_memory()?;
     /// let mut alerts = broker.alerts()?;
-    /// broker.alert_beyond(GroupLimit::lag(1))?;
+    /// broker.alert_on_lag(LagThreshold::lag(1))?;
     ///
     /// let orders = broker.topic("orders").create()?;
-    /// broker.group("billing").reset(Start::Earliest, ["orders"])?; // and nobody reads for it
+    /// broker.group("billing").reset(Start::Earliest, ["orders"])?; // the group has no consumers
     /// orders.producer()?.send_batch(&[Record::new(b"a"), Record::new(b"b")])?;
     /// broker.housekeep()?; // a thread does this every 30 s
     /// let alert = alerts.try_recv()?.expect("an alert");
     /// assert!(matches!(&alert, Alert::GroupBehind { group, lag: 2, .. } if group == "billing"));
     ///
     /// broker.housekeep()?;
-    /// assert_eq!(alerts.try_recv()?, None); // told once
+    /// assert_eq!(alerts.try_recv()?, None); // the alert is not repeated
     /// # Ok(())
     /// # }
     /// ```
@@ -56,9 +57,9 @@ impl Broker {
         Ok(alerts)
     }
 
-    /// Has [listeners](Self::alerts) told when a group is further behind than this, and again when it has caught up. It
-    /// holds for every group that has no [limit of its own](GroupHandle::alert_beyond), for as long as the broker is
-    /// open. Default: none.
+    /// Sets the lag threshold for all groups that have no [threshold of their own](GroupHandle::alert_on_lag). The
+    /// broker raises an [alert](Self::alerts) when a group exceeds the threshold, and another when the group has caught
+    /// up. The setting lasts until the broker closes. Default: no threshold.
     ///
     /// # Errors
     /// As [`alerts`](Self::alerts).
@@ -68,14 +69,13 @@ impl Broker {
         Ok(())
     }
 
-    /// Tells the process's recorder how everything stands, now and in each round of housekeeping from now on, for as
-    /// long as the broker is open: whatever exporter of the crate `metrics` the program has installed. Call it again
-    /// for figures of this moment. Names and labels are those of the Prometheus page: see
-    /// [`docs::operations`](crate::docs::operations).
+    /// Reports all metrics to the recorder of the `metrics` crate that the application has installed: once now, and
+    /// then in each housekeeping pass until the broker closes. Call it again to report current values immediately.
+    /// Names and labels match the Prometheus endpoint: see [`docs::operations`](crate::docs::operations).
     ///
     /// ```
     /// # let broker = headwater::Broker::in_memory()?;
-    /// // First the program's exporter, such as metrics-exporter-prometheus, and then, once:
+    /// // Install an exporter first, such as metrics-exporter-prometheus. Then call this once:
     /// broker.record_metrics()?;
     /// # Ok::<(), headwater::Error>(())
     /// ```
@@ -91,7 +91,7 @@ impl Broker {
     }
 
     fn watch(&self) -> Arc<Watch> {
-        // What groups have committed in earlier sessions counts, and a pass opens nothing.
+        // Load the offsets committed before this restart now, because a housekeeping pass opens nothing.
         let _ = self.all_groups().offsets_if_any();
         let watch = self.attached(|| Watch { broker: self.detached(), state: Mutex::default() });
         let chore: Weak<Watch> = Arc::downgrade(&watch);
@@ -101,15 +101,15 @@ impl Broker {
 }
 
 impl GroupHandle {
-    /// As [`Broker::alert_beyond`], for this group alone, whether or not there is one yet. With
-    /// [`GroupLimit::none`] nobody is told of it.
+    /// Sets the lag threshold for this group, overriding [`Broker::alert_on_lag`]. The group need not exist yet.
+    /// [`LagThreshold::none`] disables lag alerts for the group.
     ///
     /// ```
-    /// # use headwater::{Broker, GroupLimit};
+    /// # use headwater::{Broker, LagThreshold};
     /// # use std::time::Duration;
     /// # let broker = Broker::in_memory()?;
-    /// broker.alert_beyond(GroupLimit::lag(10_000))?;
-    /// broker.group("nightly-report").alert_beyond(GroupLimit::none().age(Duration::from_secs(2 * 86_400)))?;
+    /// broker.alert_on_lag(LagThreshold::lag(10_000))?;
+    /// broker.group("nightly-report").alert_on_lag(LagThreshold::none().age(Duration::from_secs(2 * 86_400)))?;
     /// # Ok::<(), headwater::Error>(())
     /// ```
     ///
@@ -122,21 +122,22 @@ impl GroupHandle {
     }
 }
 
-/// Looks at the broker at each pass. It ends with the broker, and is no reason for it to stay.
+/// Maintenance task that checks the broker's metrics for alert conditions. It stops with the broker and does not keep
+/// the broker open.
 struct Watch {
     broker: Broker,
-    /// Guards only itself.
+    /// Leaf lock: no other lock is taken while it is held.
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// For groups that have none of their own.
+    /// Default threshold, for groups without an entry in `limits`.
     limit: GroupLimit,
     limits: BTreeMap<String, GroupLimit>,
-    /// Groups of which somebody was told.
+    /// Groups for which a lag alert was raised and that have not caught up yet.
     behind: BTreeSet<String>,
-    /// Somebody was told that the disk budget is short.
+    /// Whether disk budget usage was above the alert threshold at the last check.
     is_short: bool,
     #[cfg(feature = "metrics")]
     is_recording: bool,
@@ -164,7 +165,7 @@ impl Chore for Watch {
 }
 
 impl State {
-    /// What has changed since the last time and is worth an alert.
+    /// Returns the alerts for conditions that have changed since the previous call.
     fn compare(&mut self, snapshot: &Snapshot) -> Vec<Alert> {
         let there: BTreeSet<&String> = snapshot.groups.iter().map(|group| &group.group).collect();
         self.behind.retain(|group| there.contains(group));

@@ -1,14 +1,15 @@
-//! The names under which monitoring knows a snapshot's figures: one table, for every way out of the process.
+//! The table of exported metrics, shared by the Prometheus endpoint and the `metrics` recorder.
 //!
-//! Where Kafka has a figure it has the name that Prometheus' JMX exporter gives it, or `kafka_exporter`; all others
-//! begin with `headwater_`. A name says its unit, and `_total` that it only grows while its thing is open.
+//! A metric that Kafka also has uses the name from Prometheus' JMX exporter or `kafka_exporter`. All other names start
+//! with `headwater_`. Names include the unit. Counters end in `_total`, and restart at 0 when the measured object is
+//! reopened.
 
 use crate::clients::queue::metrics::QueueMetrics;
 use crate::common::metrics::{PartitionMetrics, PortMetrics};
 use crate::memory;
 use crate::monitoring::{GroupPartition, GroupSnapshot, PartitionSnapshot, Snapshot};
 
-/// Figures of one name.
+/// A Prometheus metric family: all samples that share a metric name.
 pub(super) struct Family {
     pub(super) name: &'static str,
     pub(super) kind: Kind,
@@ -16,25 +17,25 @@ pub(super) struct Family {
     figure: Figure,
 }
 
-/// What becomes of a figure.
+/// The Prometheus metric type.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
-    /// It only grows, and begins again at 0.
+    /// A value that only increases, and restarts at 0 when the measured object is reopened.
     Counter,
     Gauge,
 }
 
-/// Whose figure it is, and which.
+/// The kind of object that a metric describes, with the function that reads its value.
 enum Figure {
     Broker(fn(&Snapshot) -> Option<f64>),
-    /// The sum of its partitions'.
+    /// A per-topic metric: the sum over the topic's partitions.
     Topic(fn(&PartitionMetrics) -> u64),
     Partition(fn(&PartitionSnapshot) -> u64),
     Group(fn(&GroupSnapshot) -> u64),
     GroupPartition(fn(&GroupPartition) -> Option<f64>),
     Queue(fn(&QueueMetrics) -> Option<f64>),
     MemoryTopic(fn(&memory::Metrics) -> f64),
-    /// Of groups with a name: the others could not be told apart.
+    /// A metric of named memory groups. Anonymous groups are omitted because they have no distinguishing label.
     MemoryGroup(fn(&memory::GroupMetrics) -> u64),
     Port(fn(&PortMetrics) -> u64),
 }
@@ -44,15 +45,15 @@ use Figure::{Broker, Group, GroupPartition as InPartition, MemoryGroup, MemoryTo
 pub(super) const FAMILIES: &[Family] = &[
     gauge(
         "headwater_ready",
-        "1 where nothing keeps the broker from serving everybody",
+        "1 if the broker is ready to serve all requests, otherwise 0",
         Broker(|it| Some(f64::from(u8::from(it.unready.is_empty())))),
     ),
-    gauge("headwater_disk_free_bytes", "What the file system has left", Broker(|it| it.disk.free_bytes.map(float))),
-    gauge("headwater_disk_budget_bytes", "What all topics may take", Broker(|it| it.disk.budget_bytes.map(float))),
-    gauge("headwater_disk_used_bytes", "What of the disk budget is in use", Broker(|it| it.disk.used_bytes.map(float))),
+    gauge("headwater_disk_free_bytes", "Free space on the data disk", Broker(|it| it.disk.free_bytes.map(float))),
+    gauge("headwater_disk_budget_bytes", "Disk budget of all topics", Broker(|it| it.disk.budget_bytes.map(float))),
+    gauge("headwater_disk_used_bytes", "Disk budget in use", Broker(|it| it.disk.used_bytes.map(float))),
     counter(
         "headwater_members_evicted_total",
-        "Members of groups that were silent too long",
+        "Group members evicted after a timeout",
         Broker(|it| Some(float(it.members_evicted))),
     ),
     counter(
@@ -69,64 +70,64 @@ pub(super) const FAMILIES: &[Family] = &[
     counter("kafka_server_brokertopicmetrics_bytesout_total", "Bytes of batches read", Topic(|it| it.bytes_read)),
     counter(
         "headwater_appends_refused_total",
-        "Appends refused: disk full, fenced, closed",
+        "Appends rejected because the disk was full or the partition was failed or closed",
         Topic(|it| it.appends_refused),
     ),
-    counter(
-        "headwater_offsets_skipped_total",
-        "Damaged offsets passed over by consumers",
-        Topic(|it| it.offsets_skipped),
-    ),
-    counter("headwater_segments_deleted_total", "Segments let go", Topic(|it| it.segments_deleted)),
-    counter("headwater_bytes_deleted_total", "What the segments let go took on the disk", Topic(|it| it.bytes_deleted)),
-    gauge(
-        "kafka_log_log_size",
-        "What the partition takes on the disk, in bytes",
-        Partition(|it| it.metrics.bytes_on_disk),
-    ),
-    gauge("kafka_log_log_numlogsegments", "Segments", Partition(|it| it.metrics.segments)),
-    gauge("kafka_log_log_logstartoffset", "The first offset", Partition(|it| it.metrics.log_start)),
-    gauge("kafka_log_log_logendoffset", "The offset behind the last record", Partition(|it| it.metrics.log_end)),
+    counter("headwater_offsets_skipped_total", "Corrupt offsets skipped by consumers", Topic(|it| it.offsets_skipped)),
+    counter("headwater_segments_deleted_total", "Log segments deleted", Topic(|it| it.segments_deleted)),
+    counter("headwater_bytes_deleted_total", "Bytes of log segments deleted", Topic(|it| it.bytes_deleted)),
+    gauge("kafka_log_log_size", "Size of the partition on disk, in bytes", Partition(|it| it.metrics.bytes_on_disk)),
+    gauge("kafka_log_log_numlogsegments", "Number of log segments", Partition(|it| it.metrics.segments)),
+    gauge("kafka_log_log_logstartoffset", "Log start offset", Partition(|it| it.metrics.log_start)),
+    gauge("kafka_log_log_logendoffset", "Log end offset", Partition(|it| it.metrics.log_end)),
     gauge(
         "headwater_log_durable_end_offset",
-        "The offset behind the last record on the disk",
+        "Offset after the last record flushed to disk",
         Partition(|it| it.metrics.durable_end),
     ),
-    gauge("headwater_partition_fenced", "1 where a write or sync has failed", Partition(|it| u64::from(it.is_fenced))),
+    gauge(
+        "headwater_partition_fenced",
+        "1 if the partition rejects writes after an I/O error",
+        Partition(|it| u64::from(it.is_fenced)),
+    ),
     gauge("kafka_consumergroup_members", "Members of the group", Group(|it| it.members.len() as u64)),
     gauge(
         "headwater_consumergroup_generation",
-        "Rises with each rebalance while the group has members",
+        "Group generation; increases with each rebalance while the group has members",
         Group(|it| u64::from(it.generation)),
     ),
     gauge(
         "kafka_consumergroup_current_offset",
-        "The next offset that the group has not done with",
+        "Committed offset of the group, or its start offset before the first commit",
         InPartition(|it| Some(float(it.offset))),
     ),
-    gauge("kafka_consumergroup_lag", "Records that the group has not done with", InPartition(|it| it.lag.map(float))),
+    gauge("kafka_consumergroup_lag", "Records after the committed offset", InPartition(|it| it.lag.map(float))),
     gauge(
         "headwater_consumergroup_oldest_unread_seconds",
-        "Age of the oldest of them, 0 without one",
+        "Age of the oldest record that the group has not committed, or 0 without lag",
         InPartition(|it| it.lag.map(|_| it.oldest_unread_age.map_or(0.0, |age| age.as_secs_f64()))),
     ),
-    gauge("headwater_queue_ready", "Jobs that can be taken", Queue(|it| Some(float(it.ready)))),
-    gauge("headwater_queue_in_flight", "Jobs in workers' hands", Queue(|it| Some(float(it.in_flight)))),
-    gauge("headwater_queue_delayed", "Jobs that come back later", Queue(|it| Some(float(it.delayed)))),
-    gauge("headwater_queue_dead_waiting", "Jobs given up and not yet copied", Queue(|it| Some(float(it.dead_waiting)))),
+    gauge("headwater_queue_ready", "Jobs ready for delivery", Queue(|it| Some(float(it.ready)))),
+    gauge("headwater_queue_in_flight", "Jobs held by workers", Queue(|it| Some(float(it.in_flight)))),
+    gauge("headwater_queue_delayed", "Jobs waiting for redelivery", Queue(|it| Some(float(it.delayed)))),
+    gauge("headwater_queue_dead_waiting", "Jobs waiting to be dead-lettered", Queue(|it| Some(float(it.dead_waiting)))),
     gauge(
         "headwater_queue_partitions_full",
-        "Partitions not read on, since max_in_flight is reached",
+        "Partitions paused because max_in_flight is reached",
         Queue(|it| Some(it.partitions_full as f64)),
     ),
     gauge(
         "headwater_queue_oldest_seconds",
-        "Age of the oldest record not done with, 0 without one",
+        "Age of the oldest unfinished job, or 0 if there is none",
         Queue(|it| Some(it.oldest_age.map_or(0.0, |age| age.as_secs_f64()))),
     ),
-    counter("headwater_queue_delivered_total", "Deliveries", Queue(|it| Some(float(it.delivered)))),
+    counter(
+        "headwater_queue_delivered_total",
+        "Job deliveries, including retries",
+        Queue(|it| Some(float(it.delivered))),
+    ),
     counter("headwater_queue_acked_total", "Jobs acked", Queue(|it| Some(float(it.acked)))),
-    counter("headwater_queue_expired_total", "Deliveries not answered in time", Queue(|it| Some(float(it.expired)))),
+    counter("headwater_queue_expired_total", "Deliveries that timed out", Queue(|it| Some(float(it.expired)))),
     counter(
         "headwater_queue_skipped_total",
         "Jobs deleted or corrupt before delivery",
@@ -135,44 +136,40 @@ pub(super) const FAMILIES: &[Family] = &[
     counter("headwater_queue_dead_lettered_total", "Dead letters written", Queue(|it| Some(float(it.dead_lettered)))),
     counter(
         "headwater_queue_dead_letters_refused_total",
-        "Dead letters that could not be written at once",
+        "Failed writes to the dead-letter topic; each is retried",
         Queue(|it| Some(float(it.dead_letters_refused))),
     ),
     counter("headwater_memory_sent_total", "Values sent", MemoryTopic(|it| float(it.sent))),
-    gauge("headwater_memory_depth", "Values between the slowest group and the end", MemoryTopic(|it| float(it.depth))),
+    gauge("headwater_memory_depth", "Values that the slowest group has not read", MemoryTopic(|it| float(it.depth))),
     counter(
         "headwater_memory_blocked_seconds_total",
-        "How long senders have waited for room",
+        "Time that senders were blocked by a full topic",
         MemoryTopic(|it| it.blocked.as_secs_f64()),
     ),
     gauge("headwater_memory_group_lag", "Values that no member has read", MemoryGroup(|it| it.lag)),
     counter("headwater_memory_group_missed_total", "Values that the group missed", MemoryGroup(|it| it.dropped)),
-    gauge("kafka_server_socket_server_metrics_connection_count", "Connections now", Port(|it| it.connections as u64)),
+    gauge("kafka_server_socket_server_metrics_connection_count", "Open connections", Port(|it| it.connections as u64)),
     counter(
         "kafka_server_socket_server_metrics_connection_creation_total",
-        "Connections let in",
+        "Connections accepted",
         Port(|it| it.accepted),
     ),
-    counter("kafka_network_requestmetrics_requests_total", "Requests", Port(|it| it.requests)),
-    counter("headwater_connections_refused_total", "Connections that were one too many", Port(|it| it.refused)),
+    counter("kafka_network_requestmetrics_requests_total", "Requests received", Port(|it| it.requests)),
+    counter("headwater_connections_refused_total", "Connections rejected by a connection limit", Port(|it| it.refused)),
     counter(
         "headwater_connections_malformed_total",
-        "Connections closed for what came over them",
+        "Connections closed because of a malformed or oversized request",
         Port(|it| it.malformed),
     ),
     counter(
         "headwater_connections_denied_total",
-        "Connections closed since the client did not prove who it is",
+        "Connections closed because the client did not authenticate",
         Port(|it| it.denied),
     ),
-    counter(
-        "headwater_connections_late_total",
-        "Connections closed since the client took too long",
-        Port(|it| it.late),
-    ),
+    counter("headwater_connections_late_total", "Connections closed because the client timed out", Port(|it| it.late)),
     counter(
         "headwater_connections_panicked_total",
-        "Connections closed by a defect of the broker",
+        "Connections closed by a panic in the broker",
         Port(|it| it.panics),
     ),
 ];
@@ -185,16 +182,16 @@ const fn counter(name: &'static str, help: &'static str, figure: Figure) -> Fami
     Family { name, kind: Kind::Counter, help, figure }
 }
 
-/// Exact up to 2^53.
+/// Converts an integer to a sample value. The conversion is exact up to 2^53.
 const fn float(number: u64) -> f64 {
     number as f64
 }
 
-/// What tells figures of one name apart.
+/// Label names and values that identify one sample within a metric family.
 pub(super) type Labels<'a> = &'a [(&'static str, &'a str)];
 
 impl Family {
-    /// Tells each figure of this name, with its labels. No two have the same.
+    /// Calls the callback with the labels and value of each sample in this family. Each sample has a unique label set.
     pub(super) fn each(&self, snapshot: &Snapshot, mut tell: impl FnMut(Labels<'_>, f64)) {
         match self.figure {
             Broker(figure) => figure(snapshot).into_iter().for_each(|value| tell(&[], value)),
@@ -256,33 +253,33 @@ impl Family {
 
 #[cfg(test)]
 mod tests {
-    //! A panel that asks for a name which nobody gives stays empty, and so does an alarm.
+    //! Checks metric names, because a dashboard panel or alert rule that uses an unknown name silently shows nothing.
 
     use std::collections::BTreeSet;
 
     use super::*;
 
-    /// The words of a text that have the form of such a name.
+    /// Returns the words in `text` that look like metric names.
     fn names(text: &str) -> BTreeSet<&str> {
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         words.filter(|word| word.starts_with("kafka_") || word.starts_with("headwater_")).collect()
     }
 
     #[test]
-    fn the_table_in_the_docs_has_every_name_and_the_dashboard_no_other() {
+    fn docs_list_every_metric_and_dashboard_uses_known_ones() {
         let known: BTreeSet<&str> = FAMILIES.iter().map(|family| family.name).collect();
-        assert_eq!(known.len(), FAMILIES.len(), "a name is there twice");
+        assert_eq!(known.len(), FAMILIES.len(), "duplicate metric name");
         let documented = names(include_str!("../docs/operations.md"));
         let missing: Vec<_> = known.difference(&documented).collect();
         assert!(missing.is_empty(), "operations.md lacks {missing:?}");
         let dashboard = names(include_str!("../docs/dashboard.json"));
         assert!(dashboard.len() > 10, "the dashboard asks for {dashboard:?}");
         let unknown: Vec<_> = dashboard.difference(&known).collect();
-        assert!(unknown.is_empty(), "nobody gives what the dashboard asks for: {unknown:?}");
+        assert!(unknown.is_empty(), "the dashboard uses unknown metrics: {unknown:?}");
     }
 
     #[test]
-    fn a_name_says_whether_its_figure_only_grows() {
+    fn only_counter_names_end_in_total() {
         for Family { name, kind, .. } in FAMILIES {
             assert_eq!(name.ends_with("_total"), *kind == Kind::Counter, "{name}");
         }

@@ -1,7 +1,7 @@
-//! A broker at one moment, as plain structs: for monitoring, for a command line, for a page.
+//! Metrics, readiness and alerts of a broker.
 //!
-//! - `family`: the names under which monitoring knows the figures; `prometheus`, `recorder`: how it gets them.
-//! - `watch`: what is compared at each pass of the housekeeper, and told.
+//! - `metric_families`: the exported metric names. `prometheus` and `recorder` export them.
+//! - `alerting`: the lag and disk budget checks that run in each housekeeping pass.
 
 mod metric_families;
 mod prometheus;
@@ -34,51 +34,51 @@ use crate::log::failure::Fence;
 use crate::log::isolation::index::{Counted, LAG_SCAN_BYTES};
 use crate::memory;
 
-/// How a broker stood at one moment: see [`Broker::snapshot`]. With the feature `json` serde can write it; times are
-/// seconds there.
+/// The metrics of a broker at one moment: see [`Broker::snapshot`]. With the feature `json` it implements `Serialize`,
+/// with durations in seconds.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct Snapshot {
-    /// When that was, by the broker's clock.
+    /// Time of the snapshot, by the broker's clock.
     pub at: Timestamp,
-    /// What keeps it from serving everybody; nothing where it is ready.
+    /// Reasons why the broker is not ready. Empty if the broker is ready.
     pub unready: Vec<Unready>,
-    /// The room there is.
+    /// Free disk space and disk budget usage.
     pub disk: DiskSnapshot,
-    /// All topics by name, the broker's own too, which begin with two underscores.
+    /// All topics, sorted by name. Includes the internal topics, whose names start with two underscores.
     pub topics: Vec<TopicSnapshot>,
-    /// All groups that somebody reads for, or that have committed something for a topic that is there, by name. A queue
-    /// is one of them.
+    /// All groups that have members, or committed offsets for an existing topic, sorted by name. Each queue also
+    /// appears as a group.
     pub groups: Vec<GroupSnapshot>,
     /// The queues that are open, by name.
     pub queues: Vec<QueueSnapshot>,
     /// The memory topics and memory queues that are open, by name.
     pub memory_topics: Vec<MemoryTopicSnapshot>,
-    /// The ports for Kafka's clients that are open.
+    /// The open Kafka listeners.
     pub ports: Vec<PortSnapshot>,
-    /// Members of groups that were evicted since the broker was opened.
+    /// Number of group members evicted since the broker was opened.
     pub members_evicted: u64,
     /// Records that groups and queues have [skipped](crate::Alert::RecordsSkipped) since the broker was opened.
     pub records_skipped: u64,
 }
 
-/// Something that keeps a broker from serving everybody. Printed, it says what, in a sentence.
+/// A reason why a broker cannot serve all requests. `Display` describes the reason in one sentence.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub enum Unready {
-    /// A topic is being opened, after a crash perhaps, and who asks for another waits.
+    /// A topic is being opened, which can include crash recovery. Calls that open another topic wait until it finishes.
     Opening(TopicName),
-    /// A write or sync has failed, and the partition takes nothing more.
+    /// The partition has failed: it rejects writes because a write or fsync returned an error.
     Fenced(TopicPartition),
-    /// There was no room for this many bytes when they were last asked for, and there is none now.
+    /// A request for disk space was rejected, and there is still not enough free space or disk budget for it.
     DiskFull {
-        /// What was asked for.
+        /// Size of the rejected request, in bytes.
         wanted_bytes: u64,
     },
-    /// The broker is a node of a cluster, and most of the others are not in touch with it, or there is none yet: what is
-    /// sent here waits.
+    /// The broker is a cluster node that cannot reach a quorum, or the cluster has not formed yet. Writes to this node
+    /// wait.
     NoMajority,
 }
 
@@ -86,153 +86,152 @@ impl fmt::Display for Unready {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Opening(topic) => write!(f, "{topic} is being opened"),
-            Self::Fenced(partition) => write!(f, "{partition} takes nothing more, since a write or sync has failed"),
+            Self::Fenced(partition) => write!(f, "{partition} rejects writes because a write or fsync failed"),
             Self::DiskFull { wanted_bytes } => {
-                write!(f, "there is no room for the {wanted_bytes} bytes asked for last")
+                write!(f, "not enough disk space for the last request of {wanted_bytes} bytes")
             }
             Self::NoMajority => f.write_str(
-                "this node is not in touch with most others of its cluster, so what is sent here waits; start those that \
-                 are missing, or mend the network",
+                "this node cannot reach a quorum of its cluster, so writes wait; start the missing nodes or fix the network",
             ),
         }
     }
 }
 
-/// The room that a broker has.
+/// Free disk space and disk budget usage of a broker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct DiskSnapshot {
-    /// What the file system of the data directory has left; `None` where it does not say.
+    /// Free space on the file system of the data directory. `None` if the file system does not report it.
     pub free_bytes: Option<u64>,
-    /// What the broker [leaves free](crate::BrokerBuilder::min_free_bytes) of that.
+    /// Space that the broker is configured to [leave free](crate::BrokerBuilder::min_free_bytes) on the file system.
     pub min_free_bytes: u64,
-    /// What all topics together [may take](crate::BrokerBuilder::disk_budget); `None`: what there is.
+    /// The [disk budget](crate::BrokerBuilder::disk_budget) for all topics together. `None` if no budget is set.
     pub budget_bytes: Option<u64>,
-    /// What of the budget is in use; `None` where there is none, and nobody counts.
+    /// Bytes of the disk budget in use. `None` if no budget is set, because usage is not tracked then.
     pub used_bytes: Option<u64>,
 }
 
-/// How a topic stood.
+/// Configuration and metrics of one topic in a metrics snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct TopicSnapshot {
     /// The topic's name.
     pub topic: TopicName,
-    /// How it is set up. In JSON its settings have Kafka's names, and are text.
+    /// The topic's configuration. In JSON the settings have Kafka's names and string values.
     #[cfg_attr(feature = "json", serde(serialize_with = "settings"))]
     pub config: Arc<TopicConfig>,
-    /// Its partitions, by number; none while nobody has opened the topic since the broker was opened.
+    /// The topic's partitions, sorted by number. Empty if the topic has not been opened since the broker started.
     pub partitions: Vec<PartitionSnapshot>,
 }
 
-/// How a partition stood.
+/// State and metrics of one partition in a metrics snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct PartitionSnapshot {
     /// The partition's number within its topic.
     pub partition: PartitionId,
-    /// Whether a write or sync has failed, and it takes nothing more.
+    /// Whether the partition has failed: it rejects writes because a write or fsync returned an error.
     pub is_fenced: bool,
-    /// What it has done since it was opened, and where it ends.
+    /// The partition's offsets and size, and its counters since it was opened.
     pub metrics: PartitionMetrics,
 }
 
-/// How a group stood.
+/// Members and lag of one consumer group in a metrics snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct GroupSnapshot {
     /// The group's name.
     pub group: String,
-    /// Whether anybody reads for it.
+    /// The group's state, such as empty or stable.
     pub state: GroupState,
-    /// How often its partitions were shared out since somebody began to read for it; 0 where nobody does.
+    /// The group's generation, which increases with each rebalance. 0 if the group has no members.
     pub generation: u32,
-    /// Who reads for it. Those who take from a queue are not listed.
+    /// The group's members. Queue workers are not listed.
     pub members: Vec<GroupMember>,
-    /// How far it has come, by topic and partition.
+    /// The group's offset and lag in each partition, sorted by topic and partition.
     pub partitions: Vec<GroupPartition>,
 }
 
 impl GroupSnapshot {
-    /// Records that the group has not done with, as far as its topics are open.
+    /// Returns the group's total lag in records. Topics that are not open are not counted.
     pub fn lag(&self) -> u64 {
         self.partitions.iter().filter_map(|partition| partition.lag).sum()
     }
 
-    /// How long ago the oldest of them was created.
+    /// Returns the age of the oldest record that the group has not committed, or `None` if there is no such record.
     pub fn oldest_unread_age(&self) -> Option<Duration> {
         self.partitions.iter().filter_map(|partition| partition.oldest_unread_age).max()
     }
 }
 
-/// How far a group had come in a partition.
+/// Offset and lag of a consumer group in one partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct GroupPartition {
     /// The partition.
     pub partition: TopicPartition,
-    /// The next offset that the group has not done with: what it has committed, or else where it began.
+    /// The group's committed offset, or its start offset if it has not committed yet.
     pub offset: Offset,
-    /// How many records lie between that and the end of the log, without transaction markers and aborted records; `None`
-    /// while nobody has opened the topic.
+    /// Number of records between `offset` and the log end, excluding transaction markers and aborted records. `None` if
+    /// the topic has not been opened.
     pub lag: Option<u64>,
-    /// How long ago the oldest of them was created, by its timestamp and the broker's clock. `None` where there is
-    /// none, and where it cannot be read.
+    /// Age of the oldest record that the group has not committed, by the record's timestamp and the broker's clock.
+    /// `None` if there is no such record or it cannot be read.
     #[cfg_attr(feature = "json", serde(serialize_with = "crate::common::metrics::seconds"))]
     pub oldest_unread_age: Option<Duration>,
 }
 
-/// How a queue stood.
+/// Metrics of one work queue in a metrics snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct QueueSnapshot {
     /// The queue's name.
     pub queue: String,
-    /// Its jobs.
+    /// The queue's job counts.
     pub metrics: QueueMetrics,
 }
 
-/// How a memory topic or memory queue stood.
+/// Metrics of one memory topic or memory queue in a metrics snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct MemoryTopicSnapshot {
-    /// Its name.
+    /// The name of the memory topic or memory queue.
     pub topic: TopicName,
-    /// What went through it, and who holds it up.
+    /// Throughput counters, and the lag of each group.
     pub metrics: memory::Metrics,
 }
 
-/// How a port for Kafka's clients stood.
+/// Metrics and clients of one Kafka listener in a metrics snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct PortSnapshot {
-    /// Where it listens.
+    /// The address that the listener is bound to.
     pub addr: SocketAddr,
-    /// What it has counted.
+    /// The listener's connection and request counters.
     pub metrics: PortMetrics,
-    /// Who was connected, by what they called themselves.
+    /// The connected clients, with the client IDs that they sent.
     pub clients: Vec<ClientSnapshot>,
 }
 
-/// The partitions that are open, by the identity of their topic.
+/// The open partitions, keyed by topic ID and partition number.
 type Open = BTreeMap<TopicIdPartition, Arc<Partition>>;
 
 impl Broker {
-    /// How everything stands at this moment, as plain structs: topics and their partitions, groups and how far they are
-    /// behind, queues, memory topics, ports.
+    /// Returns the current metrics of the broker: topics, partitions, groups and their lag, queues, memory topics and
+    /// listeners.
     ///
-    /// It holds nobody up and opens no topic: locks are taken for as long as it takes to copy what they guard. It costs
-    /// about a microsecond for each partition, committed offset and connection, and reads one batch where a group is behind.
-    /// In a partition with transactions it also reads up to 16 MiB of a backlog that no earlier call has seen.
-    /// The parts are looked at one after the other, so they may differ by what has happened meanwhile.
+    /// The call opens no topic, and holds each lock only long enough to copy the data. It costs about a microsecond per
+    /// partition, committed offset and connection, and reads one batch per partition in which a group lags. In a
+    /// partition with transactions it also reads up to 16 MiB of backlog that no earlier call has scanned. The snapshot
+    /// is not atomic: its parts are read one after another.
     ///
     /// ```
     /// use headwater::{Broker, Record, Start};
@@ -260,13 +259,13 @@ impl Broker {
     /// [`Error::Denied`](crate::Error::Denied), [`Error::Closed`](crate::Error::Closed).
     pub fn snapshot(&self) -> Result<Snapshot> {
         self.check_keeper(Operation::Describe)?;
-        // What groups have committed in earlier sessions counts. Where it cannot be read their members are told why.
+        // Load the offsets committed before this restart. A read error is ignored here; group members receive it.
         let _ = self.all_groups().offsets_if_any();
         Ok(self.look())
     }
 
-    /// What keeps the broker from serving everybody; nothing where it is ready. A part of the
-    /// [`snapshot`](Self::snapshot), and cheaper.
+    /// Returns the reasons why the broker is not ready, or an empty list if it is ready. This is cheaper than taking a
+    /// full [`snapshot`](Self::snapshot).
     ///
     /// # Errors
     /// As [`snapshot`](Self::snapshot).
@@ -276,13 +275,13 @@ impl Broker {
         Ok(self.unready_of(partitions.iter(), &self.disk()))
     }
 
-    /// Refuses those who have no say over the whole broker, and everybody once it was closed.
+    /// Checks that the caller may perform `operation` on the cluster resource, and that the broker is open.
     fn check_keeper(&self, operation: Operation) -> Result<()> {
         self.caller().check(operation, &Resource::CLUSTER)?;
         self.registry().home().check_open()
     }
 
-    /// The same without opening anything.
+    /// Builds a metrics snapshot without checking permissions or opening any topic.
     fn look(&self) -> Snapshot {
         let home = self.registry().home();
         let open: Open = home.housekeeper.open().into_iter().map(|open| (open.log().place(), open)).collect();
@@ -357,7 +356,7 @@ impl Broker {
         offsets.into_iter().map(snapshot).collect()
     }
 
-    /// `None` for a topic that was deleted.
+    /// Returns a group's offset and lag in one partition, or `None` if the topic was deleted.
     fn group_partition(
         &self,
         (topic, partition): TopicIdPartition,
@@ -366,7 +365,8 @@ impl Broker {
         open: Option<&Arc<Partition>>,
     ) -> Option<GroupPartition> {
         let open = open.map(|open| (open.log(), open.transactions(), open.log().visible_end(Visibility::Committed)));
-        // What cannot be read is told to those who read; and no other host is waited for.
+        // Read errors are ignored here; consumers receive them. Proxy logs are skipped so that metrics never wait for
+        // another node.
         let next = open.filter(|(log, ..)| log.remote().is_none()).and_then(|(log, index, end)| {
             log.time_of_next(index.next_readable(log, offset.max(log.start()), LAG_SCAN_BYTES), end).ok().flatten()
         });
@@ -393,7 +393,7 @@ impl DiskSnapshot {
 }
 
 impl PortSnapshot {
-    /// `None` for a port that was closed.
+    /// Reads a listener's metrics. Returns `None` if the listener is closed.
     fn new((addr, port): (SocketAddr, Arc<dyn PortGauge>)) -> Option<Self> {
         let (metrics, mut clients) = (port.read()?, port.clients());
         clients.sort();
@@ -427,14 +427,14 @@ mod tests {
     use crate::platform::time::Clock;
 
     #[test]
-    fn in_json_names_are_text_and_times_are_seconds() {
+    fn json_snapshot_has_string_names_and_seconds() {
         let clock = Clock::manual(Timestamp(0));
         let broker = Broker::builder().in_memory().clock(clock.clone()).open().expect("a broker");
         let topic = broker.topic("orders").create().expect("a topic");
         broker.group("billing").reset(Start::Earliest, ["orders"]).expect("set");
         topic.producer().expect("a producer").send(Record::new("v")).expect("sent");
         clock.advance(Duration::from_millis(1500));
-        let json = serde_json::to_value(broker.snapshot().expect("a snapshot")).expect("it can be said");
+        let json = serde_json::to_value(broker.snapshot().expect("a snapshot")).expect("the snapshot serializes");
         assert_eq!(json["at"], 1500);
         let partition = serde_json::json!({
             "partition": { "topic": "orders", "partition": 0 }, "offset": 0, "lag": 1, "oldest_unread_age": 1.5,

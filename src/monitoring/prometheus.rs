@@ -1,4 +1,4 @@
-//! A snapshot as the page that Prometheus reads: its text format, version 0.0.4.
+//! Formats a metrics snapshot in the Prometheus text format, version 0.0.4.
 
 use std::fmt::Write;
 
@@ -6,8 +6,9 @@ use crate::monitoring::Snapshot;
 use crate::monitoring::metric_families::{FAMILIES, Family, Kind};
 
 impl Snapshot {
-    /// The page that Prometheus reads, for a program that serves pages anyway; with the feature `network`
-    /// `Broker::observe` serves it. Which figures there are is in [`docs::operations`](crate::docs::operations).
+    /// Formats the snapshot in the Prometheus text format, for an application that has its own HTTP server. With the
+    /// feature `network`, `Broker::serve_metrics` serves this text. [`docs::operations`](crate::docs::operations) lists
+    /// the metrics.
     ///
     /// ```
     /// # let broker = headwater::Broker::in_memory()?;
@@ -48,10 +49,10 @@ fn write(family: &Family, snapshot: &Snapshot, page: &mut String) {
 }
 
 fn put(page: &mut String, text: std::fmt::Arguments<'_>) {
-    page.write_fmt(text).expect("a string takes everything");
+    page.write_fmt(text).expect("writing to a String cannot fail");
 }
 
-/// Groups of Kafka's clients are called as they like.
+/// Escapes a label value. Kafka clients can use any character in a group name.
 fn escape(value: &str, page: &mut String) {
     for letter in value.chars() {
         match letter {

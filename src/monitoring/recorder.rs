@@ -1,4 +1,4 @@
-//! A snapshot for the recorder of the crate `metrics`, whichever the process has.
+//! Exports a metrics snapshot to the process's recorder of the `metrics` crate.
 
 use ::metrics::{Key, Label, Level, Metadata, with_recorder};
 
@@ -7,7 +7,7 @@ use crate::monitoring::metric_families::{FAMILIES, Kind};
 
 static METADATA: Metadata<'static> = Metadata::new("headwater", Level::INFO, None);
 
-/// Tells every figure. Without a recorder that is nobody's.
+/// Reports every metric in `snapshot` to the installed recorder. Does nothing if no recorder is installed.
 pub(super) fn record(snapshot: &Snapshot) {
     with_recorder(|recorder| {
         for family in FAMILIES {
@@ -19,7 +19,7 @@ pub(super) fn record(snapshot: &Snapshot) {
                 let labels: Vec<_> = labels.iter().map(|(name, value)| Label::new(*name, value.to_string())).collect();
                 let key = Key::from_parts(family.name, labels);
                 match family.kind {
-                    // Recorders count in whole numbers.
+                    // Counters of the `metrics` crate are integers.
                     Kind::Counter => recorder.register_counter(&key, &METADATA).absolute(value as u64),
                     Kind::Gauge => recorder.register_gauge(&key, &METADATA).set(value),
                 }
@@ -40,7 +40,7 @@ mod tests {
     use crate::common::record::Record;
     use crate::platform::sync::plain::Mutex;
 
-    /// What an exporter would have.
+    /// Test recorder that stores the latest value of each metric.
     #[derive(Default)]
     struct Heard(Arc<Mutex<BTreeMap<String, f64>>>);
 
@@ -48,7 +48,7 @@ mod tests {
 
     impl CounterFn for One {
         fn increment(&self, _: u64) {
-            unreachable!("counters are told as they stand");
+            unreachable!("counters are set to absolute values");
         }
 
         fn absolute(&self, value: u64) {
@@ -58,11 +58,11 @@ mod tests {
 
     impl GaugeFn for One {
         fn increment(&self, _: f64) {
-            unreachable!("gauges are told as they stand");
+            unreachable!("gauges are set to absolute values");
         }
 
         fn decrement(&self, _: f64) {
-            unreachable!("gauges are told as they stand");
+            unreachable!("gauges are set to absolute values");
         }
 
         fn set(&self, value: f64) {
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recorder_hears_now_and_at_each_pass_of_the_housekeeper() {
+    fn recorder_is_updated_immediately_and_at_each_housekeeping_pass() {
         let broker = Broker::in_memory().expect("a broker");
         let topic = broker.topic("orders").create().expect("a topic");
         let mut producer = topic.producer().expect("a producer");

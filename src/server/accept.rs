@@ -18,10 +18,11 @@ use crate::server::http_connection::serve_page;
 use crate::server::kafka_connection::converse;
 use crate::server::listener_state::{Door, Place, count};
 
-/// How long accepting waits after it failed: mostly no descriptor is left, and the next try would fail as well.
+/// Pause after a failed `accept`. The usual cause is running out of file descriptors, so an immediate retry would fail
+/// too.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 
-/// A listener and its place inside: the address is free before anybody hears that it has left.
+/// A listening socket and its permit. The socket is dropped first, so the address is free before `close` returns.
 pub(super) struct Listening {
     pub(super) listener: TcpListener,
     pub(super) place: Place,
@@ -36,10 +37,10 @@ pub(super) async fn accept(listening: Listening) {
             sleep(ACCEPT_PAUSE).await;
             continue;
         };
-        // An IPv4 client has one address, also where the listener speaks IPv6.
+        // Canonicalize, so that an IPv4 client has the same address on an IPv6 listener.
         let Some(theirs) = door.enter(Some(address.ip().to_canonical())) else {
             count(&door.counts.refused);
-            event!(target: "headwater::network::transport", WARN, "a connection was one too many", peer = address);
+            event!(target: "headwater::network::transport", WARN, "connection rejected: connection limit reached", peer = address);
             continue;
         };
         count(&door.counts.accepted);
@@ -51,37 +52,37 @@ pub(super) async fn accept(listening: Listening) {
             match ended.flatten() {
                 Err(End::Refused(refusal)) => {
                     count(&counts.malformed);
-                    event!(target: "headwater::network::transport", WARN, "a connection was refused", peer = address, reason = refusal);
+                    event!(target: "headwater::network::transport", WARN, "connection closed: invalid request", peer = address, reason = refusal);
                 }
                 Err(End::Late) => {
                     count(&counts.late);
-                    event!(target: "headwater::network::transport", WARN, "a connection was closed for being slow", peer = address);
+                    event!(target: "headwater::network::transport", WARN, "connection closed: timed out", peer = address);
                 }
                 Err(End::Denied) => {
                     count(&counts.denied);
-                    event!(target: "headwater::network::transport", WARN, "a connection was closed without a login", peer = address);
+                    event!(target: "headwater::network::transport", WARN, "connection closed: not authenticated", peer = address);
                 }
                 Err(End::Panicked) => {
                     count(&counts.panics);
-                    event!(target: "headwater::network::transport", ERROR, "a connection was closed by a panic", peer = address);
+                    event!(target: "headwater::network::transport", ERROR, "connection closed: the handler panicked", peer = address);
                 }
                 Err(End::Broken(error)) => {
-                    event!(target: "headwater::network::transport", DEBUG, "a connection has broken", peer = address, reason = error)
+                    event!(target: "headwater::network::transport", DEBUG, "connection closed: I/O error", peer = address, reason = error)
                 }
                 Ok(()) => {}
             }
-            // When the client sees its connection closed, that is counted, and there is room for another.
+            // Release the permit before closing the socket, so a client that sees the close can reconnect at once.
             drop(theirs);
             drop(stream);
         });
-        // It may have left already.
+        // The task may have finished already.
         if let Some(handle) = door.inside.lock().tasks.get_mut(&id) {
             *handle = Some(task.abort_handle());
         }
     }
 }
 
-/// Takes one client in, and answers it until it goes, is refused, or is too late.
+/// Performs the TLS handshake if configured, then serves the connection until it closes, fails or times out.
 async fn serve(socket: &mut TcpStream, address: SocketAddr, door: &Door) -> Result<(), End> {
     socket.set_nodelay(true)?;
     let reached = socket.local_addr()?;
@@ -90,7 +91,7 @@ async fn serve(socket: &mut TcpStream, address: SocketAddr, door: &Door) -> Resu
     let accepting = unless(until_true(&mut shut), timeout_at(late, door.encryption.accept(socket)));
     let Some(accepted) = accepting.await else { return Ok(()) };
     let (mut stream, principal) = accepted.map_err(|_| End::Late)?.map_err(|_| End::Denied)?;
-    // By whichever name it logs in, where it has to: not by that of its certificate.
+    // With SASL, the principal comes from the login and not from the client certificate.
     let standing = if door.settings.sasl.is_some() { Standing::default() } else { Standing::known(principal) };
     let peer = Arc::new(Peer::new(address, reached, standing));
     let served = match &door.settings.pages {
@@ -101,8 +102,8 @@ async fn serve(socket: &mut TcpStream, address: SocketAddr, door: &Door) -> Resu
     served
 }
 
-/// Is ready when the door is shut.
+/// Completes when the listener starts shutting down.
 pub(super) async fn until_true(is_shut: &mut watch::Receiver<bool>) {
-    // An error says that the door is gone.
+    // An error means that the listener was dropped, which also counts as shutdown.
     let _ = is_shut.wait_for(|is_shut| *is_shut).await;
 }

@@ -12,16 +12,16 @@ use crate::kafka::protocol::wire::Pieces;
 use crate::net::stream::Stream;
 use crate::net::task::Panicked;
 
-/// Lent pieces in one call to the system.
+/// Maximum number of buffers in one vectored write.
 const SLICES: usize = 64;
 
-/// Why a connection ended, other than by the client's wish or the broker's.
+/// Reason why a connection ended abnormally.
 #[derive(Debug)]
 pub(super) enum End {
     Refused(Refusal),
     Broken(io::Error),
     Late,
-    /// It has not logged in, or not in time.
+    /// The client failed to authenticate, or did not authenticate in time.
     Denied,
     Panicked,
 }
@@ -44,7 +44,7 @@ impl From<io::Error> for End {
     }
 }
 
-/// Writes an answer. `patience` is for the client to read some of it.
+/// Writes a response. Fails if the client reads nothing for `write_timeout`.
 pub(super) async fn send(stream: &mut Stream<'_>, mut answer: Pieces, patience: Duration) -> Result<(), End> {
     while !answer.is_empty() {
         let mut slices = [IoSlice::new(&[]); SLICES];
@@ -54,11 +54,11 @@ pub(super) async fn send(stream: &mut Stream<'_>, mut answer: Pieces, patience: 
             written => answer.advance(written),
         }
     }
-    // What TLS has taken may not have left yet.
+    // TLS may still hold buffered data.
     Ok(timeout(patience, stream.flush()).await.map_err(|_| End::Late)??)
 }
 
-/// The output of `future`, which has until `late`, if there is such a time.
+/// Awaits `future`, and fails with a timeout if the optional deadline `late` passes first.
 pub(super) async fn in_time<T>(late: Option<Instant>, future: impl Future<Output = Result<T, End>>) -> Result<T, End> {
     match late {
         Some(late) => timeout_at(late, future).await.map_err(|_| End::Late)?,

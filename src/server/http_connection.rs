@@ -22,10 +22,10 @@ use crate::server::kafka_connection::BUFFER_FREE;
 use crate::server::listener_state::{Door, Place, count};
 use crate::server::memory_pool::PAGES_BYTES;
 
-/// What a browser answers with a window for name and password.
+/// Response header that makes a browser prompt for a user name and password.
 const ASK_LOGIN: &str = "WWW-Authenticate: Basic realm=\"Headwater\", charset=\"UTF-8\"\r\n";
 
-/// Answers one request for a page.
+/// Reads one HTTP request and writes the response.
 pub(super) async fn serve_page(
     stream: &mut Stream<'_>,
     peer: &Arc<Peer>,
@@ -50,33 +50,35 @@ pub(super) async fn serve_page(
     let Some(served) = door.served.upgrade() else { return Ok(()) };
     let bytes = match log_in(&served, peer, door, &request).await {
         Some(caller) => {
-            // Kafka's clients wait for the same places.
+            // Limit concurrent HTTP handlers, because Kafka requests need the same blocking threads.
             let _place = door.making.acquire().await;
             served.blocking(|| pages.page(served.broker(), &caller, &request).to_bytes(Some(&request))).await
         }
         None => {
             count(&door.counts.denied);
-            let stranger = Page::failure("401 Unauthorized", "this port is for users of the broker\n");
+            let stranger =
+                Page::failure("401 Unauthorized", "authentication required; log in as a user of the broker\n");
             stranger.with_headers(ASK_LOGIN).to_bytes(Some(&request))
         }
     };
-    // The client may read as slowly as it likes; it does not hold the broker's directory.
+    // Release the broker before writing, so that a slow client cannot keep the data directory locked.
     drop(served);
-    // One that is longer than all have together has it alone.
+    // A response larger than the whole HTTP memory budget reserves all of it.
     let wanted = if bytes.len() > BUFFER_FREE { bytes.len().min(PAGES_BYTES) >> 10 } else { 0 };
     let reserved = u32::try_from(wanted).ok().and_then(|kib| door.memory.pages.try_acquire_many(kib).ok());
     match &reserved {
         Some(_) => send_bytes(stream, bytes, door).await,
         None => {
             drop(bytes);
-            let busy = Page::failure("503 Service Unavailable", "others read so many pages that there is no memory\n");
+            let busy =
+                Page::failure("503 Service Unavailable", "the memory for HTTP responses is in use; try again later\n");
             send_bytes(stream, busy.to_bytes(Some(&request)), door).await
         }
     }
 }
 
-/// In whose name a page is asked for: somebody who has to log in says name and password with each request. `None` if
-/// nobody has both.
+/// Authenticates an HTTP request and returns its caller. If the listener requires a login, each request must carry
+/// Basic credentials. Returns `None` if they are missing or wrong.
 async fn log_in(served: &Arc<Served>, peer: &Arc<Peer>, door: &Door, request: &Request) -> Option<Caller> {
     let session = || Session::new(Arc::clone(served), Arc::clone(&door.settings), Arc::clone(peer), "".into());
     if !peer.is_known() && !sasl::log_in_plainly(&session(), &request.plain_login()?).await {
@@ -85,7 +87,7 @@ async fn log_in(served: &Arc<Served>, peer: &Arc<Peer>, door: &Door, request: &R
     Some(session().caller().clone())
 }
 
-/// Has pages look at the broker now and then, until the door is shut.
+/// Lets the HTTP handler sample the broker every `interval`, until the listener shuts down.
 pub(super) async fn look_on(place: Place, pages: Arc<dyn Pages>, interval: Duration) {
     let mut shut = place.door.is_shut.subscribe();
     while let Some(served) = place.door.served.upgrade() {

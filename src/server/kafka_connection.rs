@@ -26,18 +26,18 @@ use crate::server::accept::until_true;
 use crate::server::connection::{End, in_time, send};
 use crate::server::listener_state::{Door, count};
 
-/// A buffer up to this size costs a connection nothing of what all have together.
+/// Largest buffer that a connection may use without reserving memory from the shared pool.
 pub(super) const BUFFER_FREE: usize = 64 << 10;
-/// How long a buffer is kept for the next request, which mostly follows at once.
+/// Time for which an idle connection keeps its read buffer. The next request usually arrives sooner.
 const BUFFER_KEPT: Duration = Duration::from_secs(1);
-/// A buffer is kept that is at most so many times as large as it has to be.
+/// Largest factor by which a reused read buffer may exceed the size that the request needs.
 const KEPT_TIMES: usize = 16;
-/// The slowest that a long frame may come, in bytes a second.
+/// Minimum transfer rate for a large request, in bytes per second.
 const RATE_MIN: usize = 64 << 10;
-/// The longest request of a client that has yet to log in.
+/// Maximum request size before the client has authenticated.
 const STRANGERS_FRAME: usize = 64 << 10;
 
-/// Answers one client until it goes, is refused, or is too late.
+/// Serves Kafka requests on one connection until it closes, fails or times out.
 pub(super) async fn converse(stream: &mut Stream<'_>, peer: &Arc<Peer>, door: &Door) -> Result<(), End> {
     door.inside.lock().add(peer);
     let request_bytes = door.settings.limits.request_bytes;
@@ -61,13 +61,13 @@ pub(super) async fn converse(stream: &mut Stream<'_>, peer: &Arc<Peer>, door: &D
     Ok(())
 }
 
-/// Waits for the next request and answers it; false if there will be none after it.
+/// Reads and handles one request. Returns `false` if the connection should close.
 async fn answer_next(stream: &mut Stream<'_>, inbox: &mut Inbox<'_>) -> Result<bool, End> {
     let (door, peer, late) = (inbox.door, inbox.peer, inbox.login_by);
     if !in_time(late, inbox.receive(stream)).await? {
         return Ok(false);
     }
-    // Without a broker nobody answers.
+    // The broker has closed.
     let Some(served) = door.served.upgrade() else { return Ok(false) };
     count(&door.counts.requests);
     if peer.expects_token() {
@@ -85,19 +85,21 @@ async fn answer_next(stream: &mut Stream<'_>, inbox: &mut Inbox<'_>) -> Result<b
         return Err(End::Denied);
     }
     if peer.is_known() && session.is_in_doubt() {
-        // As if this node were gone: others know better. Who somebody is, and so whether doubts matter, the login says.
+        // This node's access settings are stale: disconnect, so the client tries another node. The check follows the
+        // login because it depends on the principal.
         return Ok(false);
     }
-    // Whoever is not in yet has no quota of their own: all who log in would share one, and strangers could use it up.
+    // Do not charge unauthenticated clients. They would all share one quota, which an attacker could exhaust to block
+    // logins.
     if peer.is_known() {
         session.charge(&mut session.meter(Measure::Requests, None), 1);
     }
-    // Boxed: an answer under way is large, and most connections have none.
+    // Boxed because the handler's future is large and most connections are idle.
     let waits = request.header.api_key == FETCH;
     let answering = Box::pin(fault::answer(&door.script, &session, &request.header, &mut request.body));
     let Some(answer) = unless(gone(stream.socket(), waits), answering).await else { return Ok(false) };
     let (is_last, pause) = (session.is_last(), session.pause());
-    // The client may read as slowly as it likes; it does not hold the broker's directory.
+    // Release the broker before writing, so that a slow client cannot keep the data directory locked.
     drop(session);
     match answer {
         Ok(Some(answer)) => {
@@ -112,29 +114,29 @@ async fn answer_next(stream: &mut Stream<'_>, inbox: &mut Inbox<'_>) -> Result<b
         return Err(End::Denied);
     }
     if !is_last && !pause.is_zero() {
-        // It was told, and nothing that it sends is read before.
+        // The response carried the throttle time. Read nothing from the client until that time has passed.
         let quiet = unless(gone(stream.socket(), true), sleep(pause));
         let _ = unless(until_true(&mut inbox.shut), quiet).await;
     }
     Ok(!is_last)
 }
 
-/// What a client has sent, and what is held for it.
+/// The read side of a connection: buffered request bytes and the memory reserved for them.
 struct Inbox<'a> {
     connection: Connection,
     peer: &'a Arc<Peer>,
     pub(super) door: &'a Door,
     shut: watch::Receiver<bool>,
-    /// For a buffer beyond [`BUFFER_FREE`].
+    /// Pool memory reserved for a buffer larger than [`BUFFER_FREE`].
     pub(super) memory: Option<OwnedSemaphorePermit>,
-    /// Nothing has come yet.
+    /// Whether the client has sent no bytes yet.
     is_new: bool,
-    /// By when the client must have logged in, however lively it is; `None` once it is in.
+    /// Deadline for authentication, which activity does not extend. `None` once the client has authenticated.
     login_by: Option<Instant>,
 }
 
 impl Inbox<'_> {
-    /// Waits for the next request; false if there will be none.
+    /// Reads until a complete request is buffered. Returns `false` if the connection should close instead.
     async fn receive(&mut self, stream: &mut Stream<'_>) -> Result<bool, End> {
         if *self.shut.borrow() {
             return Ok(false);
@@ -151,7 +153,7 @@ impl Inbox<'_> {
                 if !self.reserve().await? {
                     return Ok(false);
                 }
-                // While nothing was read the client could not go on.
+                // Restart the frame timeout: the client could not send while the broker was waiting for memory.
                 begun = None;
             }
             let since = *begun.get_or_insert_with(Instant::now);
@@ -167,8 +169,8 @@ impl Inbox<'_> {
         Ok(true)
     }
 
-    /// Waits for the first bytes of a request; false if there will be none. After a while without any, the connection
-    /// holds no memory.
+    /// Waits for the first bytes of a request. Returns `false` if the connection should close. Releases the read buffer
+    /// if the connection stays idle for [`BUFFER_KEPT`].
     async fn wait_idle(&mut self, stream: &mut Stream<'_>) -> Result<bool, End> {
         let caps = &self.door.caps;
         let patience = if self.is_new { caps.frame_timeout } else { caps.idle_timeout };
@@ -187,29 +189,29 @@ impl Inbox<'_> {
         match unless(until_true(&mut self.shut), timeout(patience, stream.socket().readable())).await {
             None => Ok(false),
             Some(Ok(ready)) => Ok(ready.map(|()| true)?),
-            // A client that was quiet for long is not at fault, one that never said anything is.
+            // An idle timeout is a normal close, but a client that never sent anything counts as timed out.
             Some(Err(_)) if self.is_new => Err(End::Late),
             Some(Err(_)) => Ok(false),
         }
     }
 
-    /// What the frame that has begun needs of what all connections have together, in KiB.
+    /// Returns the pool memory that the partially read request needs, in KiB.
     fn wanted(&self) -> usize {
         let frame = self.connection.announced().unwrap_or(0);
         if frame > BUFFER_FREE { frame >> 10 } else { 0 }
     }
 
-    /// Whether the frame that has begun has all the room that it needs, and not far more.
+    /// Returns whether the reserved memory is enough for the partially read request, and not far too much.
     fn has_room(&self) -> bool {
         let (wanted, has) = (self.wanted(), self.memory.as_ref().map_or(0, OwnedSemaphorePermit::num_permits));
-        // What a single long request needed is not kept for all the short ones after it.
+        // Do not keep one large request's buffer for the small requests that follow.
         wanted <= has && has <= KEPT_TIMES * wanted.max(BUFFER_FREE >> 10)
     }
 
-    /// Waits until there is room for the frame that has begun; false if the door is shut. Others may be before, and nothing
-    /// is read meanwhile: what the client sends stays with the system, and then with the client.
+    /// Waits for pool memory for the partially read request. Returns `false` if the listener shuts down. The socket is
+    /// not read during the wait, so TCP applies backpressure to the client.
     async fn reserve(&mut self) -> Result<bool, End> {
-        // Who waits holds nothing: two that hold a part each would wait for ever.
+        // Release memory before waiting: two connections that each hold a part of the pool could deadlock.
         self.connection.shrink();
         self.memory = None;
         let wanted = self.wanted();
@@ -222,7 +224,7 @@ impl Inbox<'_> {
         Ok(true)
     }
 
-    /// Has room for an answer of so many bytes until the client has read it.
+    /// Reserves pool memory for a response of `bytes` bytes. The caller holds the permit until the response is written.
     async fn reserve_answer(&mut self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, End> {
         if bytes <= BUFFER_FREE {
             return Ok(None);
@@ -234,14 +236,15 @@ impl Inbox<'_> {
         if let Some(reserved) = memory.take(wanted) {
             return Ok(Some(reserved));
         }
-        // As above.
+        // Release the read buffer before waiting: two connections that each hold a part of the pool could deadlock.
         self.connection.shrink();
         self.memory = None;
         memory.wait_for(wanted).await
     }
 }
 
-/// Is ready when the client has gone, if anybody wants to know. Of one that has sent more already it is not known.
+/// Completes when the client disconnects. Never completes if `is_of_interest` is false, or if unread data hides the
+/// disconnect.
 async fn gone(stream: &TcpStream, is_of_interest: bool) {
     if !is_of_interest || stream.peek(&mut [0]).await.is_ok_and(|sent| sent > 0) {
         pending().await

@@ -22,19 +22,20 @@ use crate::platform::time::Deadline;
 use crate::ring::Notify;
 use crate::server::memory_pool::Memory;
 
-/// Pages of one port that are made at a time.
+/// Maximum number of HTTP responses that one listener generates concurrently.
 pub(super) const PAGES_MAX: usize = 4;
 
-/// What connections may take.
+/// Connection limits and timeouts of a listener.
 #[derive(Clone, Debug)]
 pub(crate) struct Caps {
-    /// Connections in all.
+    /// Maximum number of open connections.
     pub(crate) connections: usize,
-    /// Connections from one address.
+    /// Maximum number of open connections from one IP address.
     pub(crate) connections_per_address: usize,
-    /// For a frame to arrive, and a second more for each 64 KiB of it; and for the first one to begin.
+    /// Time allowed for a request to arrive, plus one second per 64 KiB. Also the time that a new connection has to
+    /// start its first request.
     pub(crate) frame_timeout: Duration,
-    /// For a client to send another request, and to read on in an answer.
+    /// Time allowed for a client to send its next request, or to read more of a response.
     pub(crate) idle_timeout: Duration,
 }
 
@@ -49,52 +50,52 @@ impl Default for Caps {
     }
 }
 
-/// One port's listener and connections, and what was counted there.
+/// Shared state of one listener: its settings, open connections and counters.
 #[derive(Debug)]
 pub(crate) struct Door {
-    /// Held only while a request is answered.
+    /// The server state. Upgraded only while a request is handled, so idle connections do not keep the broker open.
     pub(super) served: Weak<Served>,
     pub(super) settings: Arc<PortSettings>,
     pub(super) encryption: Encryption,
     pub(super) caps: Caps,
-    /// Of all ports.
+    /// The memory pool shared by all listeners of the broker.
     pub(super) memory: Memory,
-    /// Places for pages that are being made.
+    /// Permits that limit how many HTTP responses are generated concurrently.
     pub(super) making: Semaphore,
     pub(super) is_shut: watch::Sender<bool>,
-    /// Guards only itself.
+    /// The listener's tasks and connection counts. Leaf lock: no other lock is taken while it is held.
     pub(super) inside: Mutex<Inside>,
-    /// News when somebody has left.
+    /// Notified when a connection or listener task ends.
     pub(super) left: Notify,
     pub(crate) counts: Counts,
-    /// What is to go wrong here.
+    /// Faults injected into this listener for testing.
     pub(crate) script: Script,
 }
 
-/// The listener and the connections.
+/// The running tasks of a listener: its accept loop and its connections.
 #[derive(Debug, Default)]
 pub(super) struct Inside {
     last: u64,
     pub(super) tasks: HashMap<u64, Option<AbortHandle>>,
     connections: usize,
-    /// None of them is 0.
+    /// Number of open connections per IP address. An entry is removed when its count reaches 0.
     by_address: HashMap<IpAddr, usize>,
-    /// Kafka's clients, and some that have gone.
+    /// State of each Kafka connection. May contain dead entries for closed connections.
     peers: Vec<Weak<Peer>>,
 }
 
 impl Inside {
-    /// There is one more client.
+    /// Registers a new Kafka connection.
     pub(super) fn add(&mut self, peer: &Arc<Peer>) {
         if self.peers.len() == self.peers.capacity() {
-            // Before there would have to be more room.
+            // Remove dead entries before the vector has to grow.
             self.peers.retain(|peer| peer.strong_count() > 0);
         }
         self.peers.push(Arc::downgrade(peer));
     }
 }
 
-/// What has happened at a port since it was opened.
+/// Event counters of a listener since it was opened.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) accepted: AtomicU64,
@@ -106,42 +107,42 @@ pub(crate) struct Counts {
     pub(crate) panics: AtomicU64,
 }
 
-/// Adds one.
+/// Increments `counter`.
 pub(super) fn count(counter: &AtomicU64) {
-    // Relaxed: a count orders nothing.
+    // Relaxed: the counter publishes no other data.
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
 impl Door {
-    /// Nobody is let in any more, and who is inside leaves after the answer under way.
+    /// Starts a graceful shutdown: stops accepting, and closes each connection after its in-flight request.
     pub(crate) fn shut(&self) {
         self.is_shut.send_replace(true);
     }
 
-    /// Waits until all have left, the listener as well; false once the deadline has passed.
+    /// Waits until all connections and the accept loop have ended. Returns `false` if the deadline passes first.
     pub(crate) fn wait_empty(&self, deadline: Deadline) -> bool {
         self.left.wait(deadline, || self.inside.lock().tasks.is_empty().then_some(())).is_some()
     }
 
-    /// Puts out who is still inside, whatever they are at.
+    /// Aborts all remaining connection tasks, including those with a request in flight.
     pub(crate) fn clear(&self) {
         let tasks: Vec<_> = self.inside.lock().tasks.values().flatten().cloned().collect();
-        // Not under the lock, which each of them takes when it leaves.
+        // Abort outside the lock, because each task takes it when its permit is dropped.
         tasks.iter().for_each(AbortHandle::abort);
     }
 
-    /// The broker and what its ports share.
+    /// Returns the server state shared by the broker's listeners.
     ///
     /// # Errors
-    /// [`Error::Closed`].
+    /// [`Error::Closed`] if the broker is closed.
     pub(crate) fn served(&self) -> Result<Arc<Served>, Error> {
         self.served.upgrade().ok_or(Error::Closed { what: "the broker" })
     }
 
-    /// What has happened here.
+    /// Returns the listener's current counters.
     pub(crate) fn metrics(&self) -> PortMetrics {
         let counts = &self.counts;
-        // Relaxed: each is a number by itself.
+        // Relaxed: the counters are independent of each other.
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         PortMetrics {
             connections: self.inside.lock().connections,
@@ -155,7 +156,8 @@ impl Door {
         }
     }
 
-    /// A place for a connection from `address`, or for the listener; `None` if it is one too many.
+    /// Acquires a permit for a connection from `address`, or for one of the listener's own tasks if `address` is
+    /// `None`. Returns `None` if a connection limit is reached.
     pub(super) fn enter(self: &Arc<Self>, address: Option<IpAddr>) -> Option<Place> {
         let mut inside = self.inside.lock();
         if let Some(address) = address {
@@ -183,7 +185,8 @@ impl PortGauge for Door {
     }
 }
 
-/// Somebody's place inside, given back when it is dropped: at the end, by a panic, or when the runtime goes.
+/// Registration of one task with its listener. Dropping it frees the connection slot, also after a panic or a runtime
+/// shutdown.
 pub(super) struct Place {
     pub(super) door: Arc<Door>,
     pub(super) id: u64,

@@ -9,24 +9,26 @@ use tokio::time::timeout;
 use crate::server::connection::End;
 use crate::server::kafka_connection::BUFFER_FREE;
 
-/// Short requests have one such part of the memory for themselves.
+/// Divisor for the share of the pool that is set aside for small requests: one eighth.
 const SHORT_SHARE: usize = 8;
-/// How long room is waited for.
+/// Maximum time that a connection waits for pool memory.
 const ROOM_MAX: Duration = Duration::from_secs(30);
-/// What pages may take together that are on their way.
+/// Memory budget for all HTTP responses that are being written.
 pub(super) const PAGES_BYTES: usize = 16 << 20;
 
-/// What all requests and answers that are longer than [`BUFFER_FREE`] may take together, in KiB. Who waits does so in line,
-/// and keeps what has become free since: so short ones have a share in which they do not stand behind long ones.
+/// Memory budget, counted in KiB, for all requests and responses larger than [`BUFFER_FREE`].
+///
+/// Waiters are served in FIFO order, so a large waiter blocks all later ones. Small requests therefore have a separate
+/// share of the pool.
 #[derive(Clone, Debug)]
 pub(super) struct Memory {
-    /// The longest request or answer, in bytes.
+    /// Maximum size of one request or response, in bytes.
     pub(super) longest: usize,
     room: Arc<Semaphore>,
-    /// For what has up to a quarter of it.
+    /// The share for small requests. A request is small if it needs at most a quarter of this share.
     short: Arc<Semaphore>,
     short_max: u32,
-    /// Pages are not to wait, nor to fail, for Kafka's clients.
+    /// Separate budget for HTTP responses, so that Kafka traffic cannot delay them or make them fail.
     pub(super) pages: Arc<Semaphore>,
 }
 
@@ -43,12 +45,12 @@ impl Memory {
         }
     }
 
-    /// Room for so many KiB, if there is some now.
+    /// Reserves `kib` KiB without waiting. Returns `None` if that much is not free.
     pub(super) fn take(&self, kib: u32) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.room).try_acquire_many_owned(kib).ok()
     }
 
-    /// Waits for it, for as long as clients wait for an answer.
+    /// Reserves `kib` KiB, waiting at most [`ROOM_MAX`], which matches a Kafka client's default request timeout.
     pub(super) async fn wait_for(&self, kib: u32) -> Result<Option<OwnedSemaphorePermit>, End> {
         if let Some(taken) = self.take(kib) {
             return Ok(Some(taken));

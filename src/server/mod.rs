@@ -1,4 +1,4 @@
-//! Listeners: a broker's ports to the clients of other processes.
+//! Listeners that serve the Kafka protocol and HTTP to other processes.
 
 mod memory_pool;
 mod listener_state;
@@ -35,15 +35,15 @@ use crate::platform::time::Deadline;
 use crate::server::listener_state::{Caps, Door};
 use crate::server::runtime::Transport;
 
-/// How long a closing broker waits for its ports, which end at once unless the system is very busy.
+/// Maximum time that a closing broker waits for its listeners. They stop immediately unless the system is overloaded.
 const END_WAIT: Duration = Duration::from_secs(1);
 
 impl Broker {
-    /// Opens a port for Kafka clients: they produce to and consume from the topics of this broker, and are members of
-    /// its groups. Port 0 is any that is free; [`Port::addr`] says which. See [`docs::kafka`](crate::docs::kafka).
+    /// Opens a listener for Kafka clients, which can then produce, consume and join groups on this broker. Port 0 picks
+    /// a free port; [`Listener::addr`] returns it. See [`docs::kafka`](crate::docs::kafka).
     ///
-    /// Nobody is asked who they are. So it is refused on addresses that other machines can reach: a port for those is
-    /// [set up](Self::port) with TLS and logins. See [`docs::security`](crate::docs::security).
+    /// This listener has no authentication, so only loopback addresses are allowed. For other addresses, [configure a
+    /// listener](Self::port) with TLS and authentication. See [`docs::security`](crate::docs::security).
     ///
     /// ```
     /// use headwater::{Broker, Error};
@@ -52,7 +52,7 @@ impl Broker {
     /// let port = broker.listen("127.0.0.1:0")?;
     /// println!("bootstrap.servers={}", port.addr());
     ///
-    /// assert!(matches!(broker.listen(port.addr()), Err(Error::Listen { .. }))); // it is taken
+    /// assert!(matches!(broker.listen(port.addr()), Err(Error::Listen { .. }))); // the address is in use
     /// assert_eq!(broker.listen("0.0.0.0:0").unwrap_err().kind(), "invalid_config");
     /// # Ok(())
     /// # }
@@ -64,28 +64,31 @@ impl Broker {
         self.port().listen(address)
     }
 
-    /// Opens a port for monitoring, which answers three paths over plain HTTP: `/metrics`, the page for Prometheus;
-    /// `/health`, 200 as long as somebody answers; `/ready`, 200 if nothing keeps the broker from serving everybody,
-    /// and otherwise 503 with the [reasons](Broker::unready). See [`docs::operations`](crate::docs::operations).
+    /// Opens an HTTP listener for monitoring. See [`docs::operations`](crate::docs::operations). It has three
+    /// endpoints:
     ///
-    /// Whoever reaches it reads the names of topics and groups. So it is refused on addresses that other machines can
-    /// reach, unless it was [allowed](PortBuilder::allow_insecure). On this machine's own it is asked for by an address, as
-    /// `localhost`, or by the [`advertised`](PortBuilder::advertised) host, so that no page on the web reads it through a
-    /// browser here. [`PortBuilder::observe`] sets it up otherwise.
+    /// - `/metrics` returns the metrics in Prometheus format.
+    /// - `/health` returns 200 while the broker responds.
+    /// - `/ready` returns 200 if the broker is ready, and otherwise 503 with the [reasons](Broker::readiness_problems).
+    ///
+    /// The metrics reveal topic and group names, so non-loopback addresses require
+    /// [`allow_insecure`](ListenerBuilder::allow_insecure). To prevent DNS rebinding, a loopback listener accepts only
+    /// a `Host` header that is an IP address, `localhost` or the [`advertised`](ListenerBuilder::advertised) host. Use
+    /// [`ListenerBuilder::observe`] for other settings.
     ///
     /// ```
     /// use headwater::Broker;
     /// # use std::io::{Read, Write};
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let broker = Broker::in_memory()?;
-    /// let port = broker.observe("127.0.0.1:0")?; // by custom 9644
+    /// let port = broker.serve_metrics("127.0.0.1:0")?; // the usual port is 9644
     /// let mut stream = std::net::TcpStream::connect(port.addr())?; // curl http://…/ready
     /// stream.write_all(b"GET /ready HTTP/1.1\r\n\r\n")?;
     /// let mut answer = String::new();
     /// stream.read_to_string(&mut answer)?;
     /// assert!(answer.starts_with("HTTP/1.1 200 OK") && answer.ends_with("ready\n"));
     ///
-    /// assert_eq!(broker.observe("0.0.0.0:0").unwrap_err().kind(), "invalid_config");
+    /// assert_eq!(broker.serve_metrics("0.0.0.0:0").unwrap_err().kind(), "invalid_config");
     /// # Ok(())
     /// # }
     /// ```
@@ -96,7 +99,7 @@ impl Broker {
         self.port().observe(address)
     }
 
-    /// A port to be set up.
+    /// Returns a builder for a listener with custom settings, such as TLS, SASL or connection limits.
     pub fn port(&self) -> PortBuilder {
         PortBuilder {
             broker: self.clone(),
@@ -108,60 +111,62 @@ impl Broker {
     }
 }
 
-/// An open port. It is closed when it is dropped, or when its broker is closed or dropped.
+/// An open Kafka listener. It closes when it is dropped, or when its broker is closed or dropped.
 ///
-/// Dropping it does not wait: nobody new is let in, requests under way are answered, and then the connections end.
-#[must_use = "a port is closed when it is dropped"]
+/// Dropping it does not block. The listener stops accepting connections, finishes the requests in flight, and then
+/// closes its connections.
+#[must_use = "a listener is closed when it is dropped"]
 pub struct Port {
     address: SocketAddr,
     door: Arc<Door>,
 }
 
 impl Port {
-    /// Where it listens.
+    /// Returns the address that the listener is bound to.
     pub fn addr(&self) -> SocketAddr {
         self.address
     }
 
-    /// What has happened here since the port was opened.
+    /// Returns the listener's connection and request counters since it was opened.
     pub fn metrics(&self) -> PortMetrics {
         self.door.metrics()
     }
 
-    /// Has something go wrong here: see [`Fault`]. Where nothing is scripted, that costs nothing.
+    /// Injects a fault into this listener, to test how clients handle it: see [`Fault`]. A listener without faults has
+    /// no overhead.
     ///
     /// ```
     /// use headwater::fault::{Api, ErrorCode, Fault};
     /// # fn main() -> headwater::Result<()> {
     /// # let broker = headwater::Broker::in_memory()?;
     /// # let port = broker.listen("127.0.0.1:0")?;
-    /// port.script(Fault::error(Api::JoinGroup, ErrorCode::COORDINATOR_LOAD_IN_PROGRESS).times(3))?;
+    /// port.inject_fault(Fault::error(Api::JoinGroup, ErrorCode::COORDINATOR_LOAD_IN_PROGRESS).times(3))?;
     ///
-    /// let refusal = port.script(Fault::disconnect(Api::Heartbeat).topic("orders")).unwrap_err();
-    /// assert!(refusal.to_string().contains("not for one topic"));
+    /// let error = port.inject_fault(Fault::disconnect(Api::Heartbeat).topic("orders")).unwrap_err();
+    /// assert!(error.kind() == "invalid_config"); // a heartbeat names no topic
     /// # Ok(())
     /// # }
     /// ```
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] for a fault that could never strike; for a leader change those of
-    /// [`TopicBuilder::open`](crate::TopicBuilder::open) and [`Error::UnknownPartition`]; [`Error::Closed`].
+    /// [`Error::InvalidConfig`] for a fault that could never trigger. For a leader change, [`Error::UnknownPartition`]
+    /// and the errors of [`TopicBuilder::open`](crate::TopicBuilder::open). [`Error::Closed`].
     pub fn script(&self, fault: Fault) -> Result<()> {
         self.door.script.add(&*self.door.served()?, fault)
     }
 
-    /// The faults that were scripted here, in their order, with how often each has struck and what is left of it.
+    /// Returns the injected faults in order, each with how often it has triggered and how many triggers remain.
     pub fn faults(&self) -> Vec<Scripted> {
         self.door.script.list()
     }
 
-    /// Takes back all faults that have not struck yet, and forgets the others.
+    /// Removes all injected faults, whether or not they have triggered.
     pub fn clear_faults(&self) {
         self.door.script.clear();
     }
 
-    /// Waits until each fault has struck as often as it is to, and once where there is no end to it: a test that goes
-    /// on from here knows that its subject was hit. It blocks the thread.
+    /// Blocks until every injected fault has triggered its configured number of times, or once if it repeats forever. A
+    /// test can use this to make sure that the client under test has met the faults.
     ///
     /// ```
     /// # use headwater::{Error, fault::{Api, Fault}};
@@ -170,8 +175,8 @@ impl Port {
     /// # let broker = headwater::Broker::in_memory()?;
     /// # let port = broker.listen("127.0.0.1:0")?;
     /// port.wait_for_faults(Duration::ZERO)?; // there are none
-    /// port.script(Fault::disconnect(Api::Fetch))?;
-    /// let refusal = port.wait_for_faults(Duration::from_millis(1)); // nobody has fetched
+    /// port.inject_fault(Fault::disconnect(Api::Fetch))?;
+    /// let refusal = port.wait_for_faults(Duration::from_millis(1)); // no client has fetched
     /// assert!(matches!(refusal, Err(Error::Timeout { .. })));
     /// # Ok(())
     /// # }
@@ -183,23 +188,23 @@ impl Port {
         if self.door.script.wait_struck(Deadline::after(timeout)) {
             return Ok(());
         }
-        let way_out = "`faults` says which ones no request has met";
-        Err(Error::Timeout { what: "all scripted faults to strike", after: timeout, way_out })
+        let way_out = "`faults` lists the ones that no request has triggered";
+        Err(Error::Timeout { what: "all injected faults to trigger", after: timeout, way_out })
     }
 
-    /// Lets nobody in any more, and waits until the requests under way are answered and the address is free. Who is
-    /// not done when the time is up is cut off.
+    /// Stops accepting connections, and waits until the requests in flight are finished and the address is free.
+    /// Connections that are still busy after `timeout` are aborted.
     ///
     /// # Errors
-    /// [`Error::Timeout`] if somebody was cut off.
+    /// [`Error::Timeout`] if a connection was aborted.
     pub fn close(self, timeout: Duration) -> Result<()> {
         self.door.shut();
         if self.door.wait_empty(Deadline::after(timeout)) {
             return Ok(());
         }
         self.door.clear();
-        let way_out = "the others were cut off, and will ask again elsewhere or later";
-        Err(Error::Timeout { what: "answering the requests under way", after: timeout, way_out })
+        let way_out = "the remaining connections were aborted, and their clients will retry";
+        Err(Error::Timeout { what: "the requests in flight to finish", after: timeout, way_out })
     }
 }
 
@@ -215,27 +220,28 @@ impl fmt::Debug for Port {
     }
 }
 
-/// An open port for monitoring: see [`Broker::observe`]. It is closed as a [`Port`] is.
-#[must_use = "a port is closed when it is dropped"]
+/// An open HTTP listener for monitoring: see [`Broker::serve_metrics`]. It closes when it is dropped, or when its
+/// broker is closed or dropped.
+#[must_use = "a listener is closed when it is dropped"]
 #[derive(Debug)]
 pub struct MetricsPort(Port);
 
 impl MetricsPort {
-    /// Where it listens.
+    /// Returns the address that the listener is bound to.
     pub fn addr(&self) -> SocketAddr {
         self.0.addr()
     }
 
-    /// As [`Port::close`].
+    /// Stops accepting connections and waits up to `timeout` for the requests in flight, like [`Listener::close`].
     ///
     /// # Errors
-    /// [`Error::Timeout`] if somebody was cut off.
+    /// [`Error::Timeout`] if a connection was aborted.
     pub fn close(self, timeout: Duration) -> Result<()> {
         self.0.close(timeout)
     }
 }
 
-/// Sets up a [`Port`].
+/// Builder for a [`Listener`].
 #[derive(Clone, Debug)]
 #[must_use = "a builder does nothing until `listen`"]
 pub struct PortBuilder {
@@ -247,25 +253,25 @@ pub struct PortBuilder {
 }
 
 impl PortBuilder {
-    /// What clients are told to connect to after their first connection. Default: the address at which they reached the
-    /// port, which is right unless something between translates addresses.
+    /// Sets the host and port that metadata responses give to clients. Default: the local address of the client's
+    /// connection, which is correct unless there is a NAT or proxy in between.
     #[doc(alias = "advertised.listeners")]
     pub fn advertised(mut self, host: impl Into<String>, port: u16) -> Self {
         self.settings.advertised = Some((host.into(), port));
         self
     }
 
-    /// Speaks TLS 1.2 or 1.3 and nothing else: `security.protocol=SSL`, or `SASL_SSL` with [`sasl`](Self::sasl). What is
-    /// [reloaded](Tls::reload) counts from the next connection on. With the feature `tls`.
+    /// Requires TLS 1.2 or 1.3: `security.protocol=SSL`, or `SASL_SSL` together with [`sasl`](Self::sasl).
+    /// [Reloaded](Tls::reload) certificates apply to new connections. Needs the feature `tls`.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, tls: Tls) -> Self {
         self.encryption.tls = Some(tls);
         self
     }
 
-    /// Whether clients have to show a certificate of an authority that [`Tls`] names. Whoever shows one, and need not log
-    /// in as well, is the [`Principal`](crate::Principal) of its subject: `User:CN=billing,O=Example`. Default:
-    /// [`ClientAuth::None`]. With the feature `tls`.
+    /// Sets whether clients must present a certificate signed by a CA that [`Tls`] trusts. Without SASL, the
+    /// certificate's subject becomes the client's [`Principal`](crate::Principal), such as `User:CN=billing,O=Example`.
+    /// Default: [`ClientAuth::None`]. Needs the feature `tls`.
     #[cfg(feature = "tls")]
     #[doc(alias = "ssl.client.auth")]
     pub fn client_auth(mut self, client_auth: ClientAuth) -> Self {
@@ -273,52 +279,53 @@ impl PortBuilder {
         self
     }
 
-    /// Has clients log in: they are answered nothing else before they have, in requests of up to 64 KiB, within the
-    /// [frame timeout](Self::frame_timeout). Default: nobody is asked who they are.
+    /// Requires SASL authentication. A client must authenticate within the [frame timeout](Self::frame_timeout). Until
+    /// then it may send only the requests needed to log in, of at most 64 KiB each. Default: no authentication.
     #[doc(alias = "sasl.enabled.mechanisms")]
     pub fn sasl(mut self, sasl: Sasl) -> Self {
         self.settings.sasl = Some(sasl);
         self
     }
 
-    /// Connections at a time; one more is closed at once. Default: 4,096.
+    /// Sets the maximum number of open connections. Further connections are closed immediately. Default: 4,096.
     #[doc(alias = "max.connections")]
     pub fn max_connections(mut self, connections: usize) -> Self {
         self.caps.connections = connections;
         self
     }
 
-    /// Connections at a time from one IP address. Default: 2,048.
+    /// Sets the maximum number of open connections from one IP address. Default: 2,048.
     #[doc(alias = "max.connections.per.ip")]
     pub fn max_connections_per_address(mut self, connections: usize) -> Self {
         self.caps.connections_per_address = connections;
         self
     }
 
-    /// The longest request in bytes; a connection that announces a longer one is closed. Default: 100 MiB, and never more
-    /// than the [memory](crate::BrokerBuilder::request_memory) for all of them.
+    /// Sets the maximum request size in bytes. A connection that announces a larger request is closed. Default: 100
+    /// MiB. The broker's [request memory](crate::BrokerBuilder::request_memory) also limits the size.
     #[doc(alias = "socket.request.max.bytes")]
     pub fn max_request_bytes(mut self, bytes: usize) -> Self {
         self.settings.limits.request_bytes = bytes;
         self
     }
 
-    /// How long a connection stays without a request, or an answer without a reader. Default: 10 minutes.
+    /// Sets how long a client may send no request, or leave a response unread, before it is disconnected. Default: 10
+    /// minutes.
     #[doc(alias = "connections.max.idle.ms")]
     pub fn idle_timeout(mut self, timeout: Duration) -> Self {
         self.caps.idle_timeout = timeout;
         self
     }
 
-    /// How long a request may take to arrive once it has begun, and a second more for each 64 KiB of it; also how long
-    /// a new connection may be without one. Default: 30 seconds.
+    /// Sets how long a request may take to arrive after its first byte; each 64 KiB adds one second. A new connection
+    /// must also start its first request within this time. Default: 30 seconds.
     pub fn frame_timeout(mut self, timeout: Duration) -> Self {
         self.caps.frame_timeout = timeout;
         self
     }
 
-    /// Makes topics also for clients that ask for more replicas than the one that there is: suites and tools that were
-    /// written for a cluster ask for three by habit. Default: they are refused, as one node of Kafka would do it.
+    /// Accepts topic creation with a replication factor that a single broker cannot provide. Test suites and tools
+    /// written for a cluster often ask for 3. By default such requests are rejected, as on a single Kafka node.
     #[doc(alias = "default.replication.factor")]
     pub fn any_replication_factor(mut self) -> Self {
         self.settings.limits.any_replication_factor = true;
@@ -346,24 +353,24 @@ impl PortBuilder {
         self
     }
 
-    /// Allows what lets strangers in, or listen: addresses that other machines can reach without both TLS and a proof of
-    /// who one is, and passwords that are sent as they are without TLS.
+    /// Allows two insecure setups: a non-loopback address without both TLS and authentication, and SASL/PLAIN without
+    /// TLS.
     pub fn allow_insecure(mut self) -> Self {
         self.is_insecure_allowed = true;
         self
     }
 
-    /// Opens the port.
+    /// Binds `address` and starts serving Kafka clients.
     ///
     /// # Errors
     /// As [`Broker::listen`].
     pub fn listen(self, address: impl ToSocketAddrs) -> Result<Port> {
         self.check()?;
-        // Who comes by the port acts in their own name, not in this handle's.
+        // Clients act as their own principals and not as this handle's, so opening a listener needs cluster permission.
         self.broker.caller().check(Operation::Alter, &Resource::CLUSTER)?;
         self.broker.registry().home().check_keeps()?;
         if self.settings.sasl.is_some() {
-            // Whoever logs in is not to wait for them to be read.
+            // Load the users now, so that the first login does not wait for them.
             users::ledger(&self.broker)?;
         }
         let mut refusal = None;
@@ -373,9 +380,8 @@ impl PortBuilder {
                     setting: "listeners",
                     value: address.to_string(),
                     limit:
-                        "only this machine's own addresses, such as 127.0.0.1, are allowed for a port that does not \
-                            both encrypt and know its clients: `tls`, with `sasl` or client certificates, does; \
-                            `allow_insecure` lifts that"
+                        "a listener on a non-loopback address needs `tls`, plus `sasl` or client certificates; configure \
+                            them, use a loopback address such as 127.0.0.1, or set `allow_insecure`"
                             .into(),
                 });
             }
@@ -385,30 +391,31 @@ impl PortBuilder {
                 Err(source) => refusal = Some(Error::Listen { address: address.to_string(), source: Arc::new(source) }),
             }
         }
-        Err(refusal.expect("there was an address"))
+        Err(refusal.expect("at least one address was tried"))
     }
 
-    /// Whether everybody has to prove who they are, and nobody can listen in.
+    /// Returns whether the listener both encrypts traffic and authenticates every client.
     fn is_secure(&self) -> bool {
         self.encryption.is_on() && (self.settings.sasl.is_some() || self.encryption.knows_clients())
     }
 
-    /// Opens it for monitoring instead: see [`Broker::observe`]. Of the settings those count that are about
-    /// connections, their timeouts and memory.
+    /// Opens an HTTP listener for monitoring instead of a Kafka listener: see [`Broker::serve_metrics`]. The settings
+    /// for connections, timeouts and memory apply; SASL is ignored.
     ///
     /// # Errors
     /// As [`Broker::listen`].
     pub fn observe(mut self, address: impl ToSocketAddrs) -> Result<MetricsPort> {
-        // Nobody logs in there, so that makes it no safer.
+        // The monitoring endpoints have no login, so SASL must not count towards a secure listener.
         self.settings.sasl = None;
         let addresses = resolved(address)?;
-        // Where others reach it, names lead to it that nobody here knows; with TLS its certificate proves them.
+        // Check `Host` only on plaintext loopback listeners. A public listener's names are unknown here, and with TLS
+        // the certificate proves the name.
         let is_local = !self.encryption.is_on() && addresses.iter().all(is_loopback);
         let names = is_local.then(|| Names::new(self.settings.advertised.as_ref()));
         self.serve_pages(Arc::new(Monitoring { names }), &addresses[..])
     }
 
-    /// Opens it for browsers and monitoring instead.
+    /// Opens an HTTP listener that serves `pages`, instead of a Kafka listener.
     ///
     /// # Errors
     /// As [`Broker::listen`].
@@ -424,24 +431,24 @@ impl PortBuilder {
             Err(Error::InvalidConfig { setting, value: value.to_string(), limit })
         };
         if !(REQUEST_BYTES_MIN..=i32::MAX as usize).contains(&request_bytes) {
-            let limit = format!("{REQUEST_BYTES_MIN} to {} are allowed", i32::MAX);
+            let limit = format!("must be from {REQUEST_BYTES_MIN} to {}", i32::MAX);
             return refuse("socket.request.max.bytes", request_bytes, limit);
         }
         let says_passwords = |sasl: &Sasl| sasl.mechanisms.contains(&SaslMechanism::Plain);
         let is_readable = !self.encryption.is_on() && self.settings.sasl.as_ref().is_some_and(says_passwords);
         if is_readable && !self.is_insecure_allowed {
-            let limit = "without TLS the password can be read on the way; `allow_insecure` lifts that".into();
+            let limit = "without TLS the password is sent in clear text; enable TLS or set `allow_insecure`".into();
             return Err(Error::InvalidConfig { setting: "sasl.enabled.mechanisms", value: "PLAIN".into(), limit });
         }
         if self.encryption.knows_clients() && !self.encryption.is_on() {
-            let limit = "without `tls` nobody can show a certificate".into();
+            let limit = "client certificates need TLS; configure `tls`".into();
             return Err(Error::InvalidConfig { setting: "ssl.client.auth", value: "required".into(), limit });
         }
         Ok(())
     }
 }
 
-/// Where to listen: one address at least.
+/// Resolves `address` to one or more socket addresses.
 fn resolved(address: impl ToSocketAddrs) -> Result<Vec<SocketAddr>> {
     let addresses = address.to_socket_addrs().map(Vec::from_iter);
     let known =
@@ -449,35 +456,35 @@ fn resolved(address: impl ToSocketAddrs) -> Result<Vec<SocketAddr>> {
     known.map_err(|source| Error::Listen { address: "the address given".into(), source: Arc::new(source) })
 }
 
-/// Whether only this machine reaches it.
+/// Returns whether `address` is a loopback address, including an IPv4-mapped one.
 fn is_loopback(address: &SocketAddr) -> bool {
     address.ip().to_canonical().is_loopback()
 }
 
-/// All ports of a broker: they share threads, and end with it.
+/// All listeners of a broker. They share one runtime and stop with the broker.
 #[derive(Debug, Default)]
 struct Ports(Mutex<State>);
 
 #[derive(Debug, Default)]
 enum State {
-    /// No port was opened yet: there are no threads.
+    /// No listener has been opened yet, so no threads exist.
     #[default]
     Unused,
     Running {
         transport: Transport,
-        /// Held here, and by requests under way.
+        /// The server state. Only this field and the requests in flight hold strong references.
         served: Arc<Served>,
         doors: Vec<Weak<Door>>,
     },
-    /// Who was inside may still be leaving.
+    /// The broker has closed. Connection tasks may still be ending.
     Ended { doors: Vec<Weak<Door>> },
 }
 
 impl Ports {
-    /// Opens one more. The inner error is the system's.
+    /// Opens a listener on `address`. The inner error comes from the operating system.
     fn listen(&self, builder: &PortBuilder, address: SocketAddr) -> Result<std::io::Result<Port>> {
         let mut state = self.0.lock();
-        // Under the lock: a broker that closes meanwhile ends this port too.
+        // Check under the lock, so that a concurrent broker close also stops this listener.
         builder.broker.registry().home().check_open()?;
         if matches!(*state, State::Unused) {
             let transport = match Transport::start(builder.broker.registry().home().request_memory) {
@@ -519,7 +526,7 @@ impl Attached for Ports {
             State::Unused => *state = State::Ended { doors: Vec::new() },
             State::Running { transport, served, doors } => {
                 *state = State::Ended { doors };
-                // With the last one goes the broker, which is not to be done under the lock.
+                // Dropping the last reference to `served` can drop the broker, which must not happen under the lock.
                 drop(state);
                 transport.end();
                 drop(served);

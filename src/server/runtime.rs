@@ -1,6 +1,6 @@
 //! The tokio runtime that serves all listeners of a broker.
 
-#![allow(clippy::disallowed_types, reason = "the door to sockets")]
+#![allow(clippy::disallowed_types, reason = "the server owns the sockets")]
 
 use std::future::Future;
 use std::io;
@@ -26,14 +26,14 @@ use crate::server::http_connection::look_on;
 use crate::server::listener_state::{Caps, Counts, Door, PAGES_MAX};
 use crate::server::memory_pool::Memory;
 
-/// Connections that the system keeps until they are accepted.
+/// The `listen` backlog: connections that the kernel queues until they are accepted.
 const BACKLOG: u32 = 1024;
-/// Requests that wait for the disk, each with a thread of its own; more wait for their turn without one.
+/// Maximum number of requests that block on disk I/O, each on its own thread. Further requests wait asynchronously.
 const BLOCKED_MAX: usize = 128;
-/// Threads besides those: one for each core, and some to spare. Without one that is free nobody would be served.
+/// Threads allowed in addition to [`BLOCKED_MAX`], so that the async workers always have a thread to run on.
 const THREADS_SPARE: usize = 32;
 
-/// The threads of one broker's ports, and their memory.
+/// The runtime and memory pool shared by a broker's listeners.
 #[derive(Debug)]
 pub(crate) struct Transport {
     runtime: Runtime,
@@ -41,10 +41,10 @@ pub(crate) struct Transport {
 }
 
 impl Transport {
-    /// Starts the threads. `memory` is what requests and answers may take, in bytes.
+    /// Starts the runtime. `memory` is the budget for requests and responses, in bytes.
     ///
     /// # Errors
-    /// If the system has none to give.
+    /// The operating system's error if the runtime cannot be created.
     pub(crate) fn start(memory: usize) -> io::Result<Self> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let builder = &mut Builder::new_multi_thread();
@@ -53,7 +53,7 @@ impl Transport {
         Ok(Self { runtime, memory: Memory::new(memory) })
     }
 
-    /// A door for one more port.
+    /// Creates the state for a new listener.
     pub(crate) fn door(
         &self,
         served: &Arc<Served>,
@@ -61,7 +61,7 @@ impl Transport {
         encryption: Encryption,
         caps: Caps,
     ) -> Door {
-        // A longer one would never find room.
+        // A larger request could never reserve its memory.
         settings.limits.request_bytes = settings.limits.request_bytes.min(self.memory.longest);
         Door {
             served: Arc::downgrade(served),
@@ -78,52 +78,53 @@ impl Transport {
         }
     }
 
-    /// What requests may use of it.
+    /// Returns the executor that request handlers use for blocking work and timers.
     pub(crate) fn host(&self) -> Box<dyn Host> {
         let (blocked, computing) = (Semaphore::new(BLOCKED_MAX), Semaphore::new(1));
         Box::new(Threads { blocked, computing })
     }
 
-    /// Listens, and serves whoever comes, until the door is shut.
+    /// Binds `address`, spawns the accept loop and returns the bound address. The loop runs until the listener shuts
+    /// down.
     ///
     /// # Errors
-    /// What the system says.
+    /// The operating system's error if the address cannot be bound.
     pub(crate) fn listen(&self, address: SocketAddr, door: &Arc<Door>) -> io::Result<SocketAddr> {
         let _context = self.runtime.enter();
         let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-        // Elsewhere it would let two listen at once.
+        // Unix only: on Windows, `SO_REUSEADDR` would let two sockets listen on one address.
         #[cfg(unix)]
         socket.set_reuseaddr(true)?;
         socket.bind(address)?;
         let listener = socket.listen(BACKLOG)?;
         let address = listener.local_addr()?;
-        let place = door.enter(None).expect("nobody else has come in");
+        let place = door.enter(None).expect("the accept task is exempt from connection limits");
         self.runtime.spawn(accept(Listening { listener, place }));
         if let Some(pages) = &door.settings.pages
             && let Some(interval) = pages.interval()
         {
-            let place = door.enter(None).expect("it is no connection");
+            let place = door.enter(None).expect("the sampler task is exempt from connection limits");
             self.runtime.spawn(look_on(place, Arc::clone(pages), interval));
         }
         Ok(address)
     }
 
-    /// Ends everything, and waits for nothing: each task ends where it waits next.
+    /// Shuts the runtime down without waiting. Each task is cancelled at its next await point.
     pub(crate) fn end(self) {
         self.runtime.shutdown_background();
     }
 }
 
-/// The runtime as requests see it.
+/// The executor for request handlers, backed by the tokio runtime.
 struct Threads {
-    /// Places for those who wait for the disk.
+    /// Permits for work that blocks on disk I/O.
     blocked: Semaphore,
-    /// The place for whoever takes the processor.
+    /// The single permit for CPU-heavy work.
     computing: Semaphore,
 }
 
 impl Threads {
-    /// Does the work here, once there is a place. The thread's other tasks have another one meanwhile.
+    /// Acquires a permit and runs `work` on this thread. Tokio moves the thread's other tasks to another worker.
     async fn run(&self, places: &Semaphore, work: &mut (dyn FnMut() + Send)) {
         let _place = places.acquire().await;
         tokio::task::block_in_place(work);
