@@ -8,7 +8,7 @@ use crate::common::config::OnDamage;
 use crate::common::error::{Error, Result};
 use crate::platform::fs::{File, Fs};
 
-/// The file systems of the source and the target, and the rules for reading the one and writing the other.
+/// The source and target file systems of a backup, with its corruption policy and free-space limit.
 #[derive(Clone, Copy)]
 pub(super) struct Files<'a> {
     pub(super) from: &'a dyn Fs,
@@ -23,13 +23,14 @@ impl Files<'_> {
         optional(self.from.open_read(path)).map_err(|e| Error::io("open", path, e))
     }
 
-    /// Refuses to use the last `min_free` bytes of the target's file system, which may be the broker's too.
+    /// Rejects a write that would leave less than `min_free` bytes on the target file system, which the broker may
+    /// share.
     pub(super) fn check_space(&self, path: &Path, needed: u64) -> Result<()> {
         let min_free = self.min_free;
         if min_free == 0 {
             return Ok(());
         }
-        let free = self.to.free_space(path).map_err(|e| Error::io("ask for free space of", path, e))?;
+        let free = self.to.free_space(path).map_err(|e| Error::io("query the free space of", path, e))?;
         if free >= min_free.saturating_add(needed) {
             return Ok(());
         }

@@ -1,7 +1,8 @@
 //! Copies a data directory that may be in use, by reading its files. It takes no lock and needs no help from the broker.
 //!
-//! Each partition is copied incrementally (`partition`). After the bulk of the data is copied, a last round decides
-//! where each log ends. Its order makes the copy a state from which a broker can go on:
+//! Each partition is copied incrementally (`partition`). After the bulk of the data is copied, a final round chooses
+//! the cut: the offset at which each log's copy ends. The order of that round makes the copy a consistent state for a
+//! broker to start from:
 //!
 //! 1. Log start offsets are fixed first, so that retention has removed nothing that a group in the copy still needs.
 //! 2. The internal topics come next and the records after them, so that no committed offset is beyond its log's end.
@@ -34,10 +35,10 @@ use crate::platform::time::Deadline;
 use crate::storage::control_file::Owner;
 
 const TRANSACTION_LOG: &str = "__transaction_state"; // F-23
-/// How long the last round is repeated before the backup gives up.
+/// How long the final round is retried before the backup fails.
 const CUT_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often the last round is repeated because retention or compaction overtook it. After that the copy accepts that
-/// records are gone which retention deleted during that round.
+/// Maximum number of times the final round is repeated because retention or compaction changed the source during the
+/// round. After that, the backup omits the records that retention deleted during the last round.
 const OVERTAKEN_MAX: u32 = 8;
 
 /// The result of [`Broker::backup`](crate::Broker::backup).
@@ -46,10 +47,10 @@ const OVERTAKEN_MAX: u32 = 8;
 pub struct BackupReport {
     /// The number of topics in the copy, without internal topics.
     pub topics: usize,
-    /// The size of all segments in the copy.
+    /// The total size of all segments in the copy, in bytes.
     pub bytes: u64,
-    /// Corrupt ranges that were left out under [`OnDamage::Skip`] or [`OnDamage::Quarantine`]. The copy reports the
-    /// same offsets as damaged.
+    /// Corrupt ranges that were left out under [`OnCorruption::Skip`] or [`OnCorruption::Quarantine`]. A broker that
+    /// opens the copy reports the same offsets as corrupt.
     pub skipped: Vec<Damage>,
 }
 
@@ -115,11 +116,11 @@ impl Backup<'_> {
         let Some(name) = names.iter().find(|name| *name != except && !data_dir::is_system_name(name)) else {
             return Ok(());
         };
-        let reason = format!("it is not empty (it holds {name:?}); choose a new or empty directory");
+        let reason = format!("it is not empty (it contains {name:?}); choose a new or empty directory");
         Err(Error::io("back up into", target, io::Error::new(io::ErrorKind::DirectoryNotEmpty, reason)))
     }
 
-    /// Removes a failed copy. The marker goes last, and stays if anything else does.
+    /// Removes a failed copy. The `backup-unfinished` marker is removed last, so it remains if the cleanup fails.
     fn discard(&self, target: &Path) -> io::Result<()> {
         for name in self.to.list(target)? {
             match &*name {
@@ -142,7 +143,7 @@ struct DirectoryCopy<'a> {
     target: &'a Path,
     /// The source's topic list when it was last read.
     meta: Meta,
-    /// In the order of their names.
+    /// The partition copies, sorted by topic name and partition number.
     partitions: Vec<PartitionCopy<'a>>,
 }
 
@@ -193,7 +194,8 @@ impl<'a> DirectoryCopy<'a> {
         self.partitions.iter().filter(|copy| !copy.name().topic.is_internal()).map(PartitionCopy::overtaken).sum()
     }
 
-    /// Cuts the internal topics and the transactional partitions at one state of the transaction log.
+    /// Fixes the end offsets of the internal topics and the transactional partitions in the copy. Retries until the
+    /// transaction log does not change during the step, so that all of them match one transaction state.
     fn cut_state(&mut self, deadline: Deadline) -> Result<()> {
         loop {
             let before = self.follow_transaction_log(PartitionCopy::catch_up)?;
@@ -214,7 +216,7 @@ impl<'a> DirectoryCopy<'a> {
                 }
             }
             if deadline.left().is_none() {
-                let way_out = "transactions or new topics came without a pause; try again under less load";
+                let way_out = "transactions or topic creations never paused; try again under less load";
                 return Err(Error::Timeout { what: "the last step of the backup", after: CUT_TIMEOUT, way_out });
             }
         }

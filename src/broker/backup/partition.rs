@@ -28,7 +28,7 @@ use crate::storage::segment::header::{Header, NoHeader, VERSION_SUPPORTED};
 
 /// The optional file by which retention ages records without a usable timestamp. It may be ahead of the log.
 const APPEND_TIMES: &str = "append-times";
-/// Segments that are held open during a resync, so that they can be read after the broker has deleted them.
+/// Maximum number of segments held open during a resync, so that they stay readable if the broker deletes them.
 const PINNED_MAX: usize = 128;
 /// How long a resync is repeated while segments are replaced faster than they can be listed or copied.
 const RESYNC_TIMEOUT: Duration = Duration::from_secs(600);
@@ -48,7 +48,7 @@ pub(super) struct PartitionCopy<'a> {
     /// Offsets whose segments are missing or unreadable.
     gaps: Vec<Damage>,
     seen: Seen,
-    /// The first copy had batches of transactions.
+    /// Whether the initial copy contained transactional batches.
     had_transactions: bool,
     overtaken: u64,
 }
@@ -99,7 +99,7 @@ impl<'a> PartitionCopy<'a> {
         self.owner
     }
 
-    /// Returns the offset behind the last record of the copy.
+    /// Returns the offset after the last record of the copy.
     pub(super) fn end(&self) -> Offset {
         self.end
     }
@@ -191,7 +191,7 @@ impl<'a> PartitionCopy<'a> {
         };
         let path = FileName::Segment(header.base_offset).path(&self.source);
         let Some(file) = self.open_unchanged(&header, &path)? else { return Ok(false) };
-        let last = self.segments.get_mut(&header.base_offset).expect("it was just found");
+        let last = self.segments.get_mut(&header.base_offset).expect("the last segment was just looked up");
         last.extend(self.files, (&*file, &path), &mut self.seen)?;
         self.end = last.end;
         Ok(true)
@@ -265,7 +265,7 @@ impl<'a> PartitionCopy<'a> {
                     return Ok(false);
                 }
                 if self.end >= durable && control.is_some() {
-                    break; // A power cut took segments that were not synced.
+                    break; // A power failure lost segments that were not synced.
                 }
                 self.skip_to(*base, &missing, "the file is missing")?;
             }
@@ -300,7 +300,7 @@ impl<'a> PartitionCopy<'a> {
         Ok(true)
     }
 
-    /// Copies a segment to its end or to the end of the log, and tells corruption from a write that is incomplete.
+    /// Copies a segment up to its end or the end of the log, distinguishing corruption from an incomplete write.
     fn copy_segment(
         &mut self,
         (file, path): (&dyn File, &Path),
@@ -309,7 +309,7 @@ impl<'a> PartitionCopy<'a> {
         control: Option<Control>,
     ) -> Result<()> {
         let failed = |e| Error::io("read", path, e);
-        let copy = self.segments.get_mut(&base).expect("the caller has added it");
+        let copy = self.segments.get_mut(&base).expect("the caller must add the segment first");
         let point = control.map(|control| control.recovery_point);
         let header = copy.header;
         while let Some(reason) = copy.extend(self.files, (file, path), &mut self.seen)? {
@@ -320,7 +320,8 @@ impl<'a> PartitionCopy<'a> {
                 return Ok(());
             }
             let behind = window.next_whole(position, copy.end).map_err(failed)?;
-            // The broker may have written this frame, and those behind it, just now. Then it was the end of the log.
+            // A running broker may have just written this frame and the following ones. In that case the frame was the
+            // end of the log, not corruption.
             if copy.extend(self.files, (file, path), &mut self.seen)?.is_none() || copy.position > position {
                 if next.is_none() {
                     return Ok(());
@@ -413,7 +414,8 @@ impl<'a> PartitionCopy<'a> {
         Ok(self.open(header.base_offset, path)?.filter(|(_, now)| *now == Ok(*header)).map(|(file, _)| file))
     }
 
-    /// Completes the copy as a cleanly closed log and fsyncs it. Adds its size and its damage to the totals.
+    /// Completes the copy as a cleanly closed log and fsyncs it. Adds its size to `bytes` and its corrupt ranges to
+    /// `skipped`.
     pub(super) fn finish(mut self, bytes: &mut u64, skipped: &mut Vec<Damage>) -> Result<()> {
         let files = self.files;
         let mut recovery_point = RecoveryPoint { offset: self.end, segment: self.end, position: FIRST_FRAME };
@@ -431,7 +433,8 @@ impl<'a> PartitionCopy<'a> {
         }
         skipped.append(&mut self.gaps);
         if self.seen.producer_ids && self.snapshots.is_empty() {
-            // The first producer came during the backup. Without any snapshot a broker would not look for it (F-20).
+            // The first idempotent producer appeared during the backup. A broker scans for producer state only if a
+            // snapshot exists, so write an empty one (F-20).
             self.snapshots.insert(self.start, snapshot::empty(self.start, self.owner));
         }
         for (offset, snapshot) in &self.snapshots {
@@ -454,10 +457,10 @@ impl<'a> PartitionCopy<'a> {
     }
 }
 
-/// An open segment with its header, or with what is wrong with that.
+/// An open segment file with its header, or with the reason why the header is invalid.
 type Opened = (Arc<dyn File>, Result<Header, &'static str>);
 
-/// Returns the damage if the policy allows going on without those records.
+/// Returns the corrupt range if the policy allows skipping it, and an error otherwise.
 fn skip(files: Files<'_>, damage: Damage) -> Result<Damage> {
     if files.on_damage == OnDamage::Refuse { Err(Error::Damaged(Arc::new(damage))) } else { Ok(damage) }
 }

@@ -15,7 +15,7 @@ use crate::storage::scanner::Window;
 use crate::storage::segment::FIRST_FRAME;
 use crate::storage::segment::header::Header;
 
-/// How far the first read goes. Usually little has been appended since the last look.
+/// Size of the first read in bytes. It is small because usually little has been appended since the previous call.
 const FIRST_READ: u64 = 32 << 10;
 /// Bytes that are copied in one write.
 const CHUNK: u64 = 1 << 20;
@@ -26,9 +26,9 @@ pub(super) struct SegmentCopy {
     /// The source's header.
     pub(super) header: Header,
     path: PathBuf,
-    /// The byte behind the last frame that was copied.
+    /// The byte position after the last copied frame.
     pub(super) position: u64,
-    /// The offset behind the last batch that was copied.
+    /// The offset after the last copied batch.
     pub(super) end: Offset,
     /// The source will not grow, and all of it was copied.
     pub(super) is_sealed: bool,
@@ -36,7 +36,7 @@ pub(super) struct SegmentCopy {
     pub(super) skipped: Vec<Damage>,
 }
 
-/// What kinds of batches were copied.
+/// The kinds of batches that have been copied.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Seen {
     pub(super) producer_ids: bool,
@@ -50,7 +50,8 @@ impl SegmentCopy {
         Ok(Self { header, path, position: FIRST_FRAME, end: header.base_offset, is_sealed: false, skipped: Vec::new() })
     }
 
-    /// Copies frames up to the first invalid one, and returns what is wrong with that; `None` if the segment is sealed.
+    /// Copies frames up to the first invalid one and returns why that frame is invalid, or `None` if the segment is
+    /// sealed.
     pub(super) fn extend(
         &mut self,
         files: Files<'_>,
@@ -77,7 +78,7 @@ impl SegmentCopy {
         Ok(invalid)
     }
 
-    /// Moves over the valid frames that end before the byte `limit`.
+    /// Advances over the valid frames that end before byte `limit`.
     fn walk(&mut self, source: &dyn File, limit: u64, seen: &mut Seen) -> io::Result<Option<&'static str>> {
         let visible = Header { bytes: limit.min(self.header.bytes), ..self.header };
         let mut window = Window::new(source, &visible);
@@ -104,8 +105,8 @@ impl SegmentCopy {
 
     /// Writes the header, fsyncs the file and returns its size.
     ///
-    /// The last segment of a log keeps room for the pad that seals it, so that a broker takes it as its active segment.
-    /// An empty one keeps its size, because any batch must fit into it.
+    /// The last segment of a log keeps space for the pad frame that seals it, so that a broker can use it as the active
+    /// segment. An empty segment keeps its full size, because any batch must fit into it.
     pub(super) fn finish(&self, files: Files<'_>, is_last: bool) -> Result<u64> {
         let bytes = match self.header.compacted {
             None if !is_last => self.position,

@@ -1,4 +1,4 @@
-//! How people ask for a topic: by name, with the settings that it gets if it is made.
+//! The builder that opens or creates a topic by name.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use crate::common::config::{CleanupPolicy, Retention, TopicConfig, Want};
 use crate::common::error::Result;
 use crate::common::types::TopicName;
 
-/// A topic to be opened or created. The settings count when it is created; a topic that is there keeps its own.
+/// Builder that opens or creates a topic. The settings apply only if the topic is created; an existing topic keeps its
+/// configuration.
 ///
 /// ```
 /// use headwater::Broker;
@@ -42,56 +43,59 @@ impl TopicBuilder {
         }
     }
 
-    /// How many partitions. 1 to 10,000; default 1.
+    /// Sets the number of partitions, from 1 to 10,000. Default: 1.
     #[doc(alias = "num.partitions")]
     pub fn partitions(mut self, partitions: u32) -> Self {
         self.config.partitions = partitions;
         self
     }
 
-    /// Size of a segment file in bytes. 64 KiB to 1 GiB; default 64 MiB. It does not limit the size of a batch.
+    /// Sets the segment file size in bytes, from 64 KiB to 1 GiB. Default: 64 MiB. This does not limit the batch size.
     #[doc(alias = "segment.bytes")]
     pub fn segment_bytes(mut self, bytes: u64) -> Self {
         self.config.segment_bytes = bytes;
         self
     }
 
-    /// The largest batch in bytes, as encoded: a record may be that large less about 100 bytes. 1 KiB to 256 MiB
-    /// less 64 bytes; default 1 MiB.
+    /// Sets the maximum encoded size of a batch in bytes, from 1 KiB to 256 MiB minus 64 bytes. Default: 1 MiB. The
+    /// largest possible record is about 100 bytes smaller.
     #[doc(alias = "max.message.bytes")]
     pub fn max_message_bytes(mut self, bytes: u32) -> Self {
         self.config.max_message_bytes = bytes;
         self
     }
 
-    /// Sync once this many records are not on the disk, whatever their acks.
+    /// Triggers an fsync when a partition has this many unsynced records, regardless of the producers' `acks`.
     #[doc(alias = "flush.messages")]
     pub fn flush_messages(mut self, records: u64) -> Self {
         self.config.flush_messages = Some(records);
         self
     }
 
-    /// Sync once something has not been on the disk for this long, whatever its acks; `None` never. Default: 5 s.
+    /// Triggers an fsync when a record has been unsynced for this long, regardless of the producer's `acks`. `None`
+    /// disables the timer. Default: 5 s.
     #[doc(alias = "flush.ms")]
     pub fn flush_interval(mut self, interval: impl Into<Option<Duration>>) -> Self {
         self.config.flush_interval = interval.into();
         self
     }
 
-    /// What is let go of, and when. Default: nothing. See [`Retention`].
+    /// Sets when old records are deleted. By default, records are kept forever. See [`Retention`].
     pub fn retention(mut self, retention: Retention) -> Self {
         self.config.retention = retention;
         self
     }
 
-    /// Whether old records of a key are let go. Default: [`CleanupPolicy::Delete`], they are not.
+    /// Sets whether the topic is compacted, which removes superseded records of each key. Default:
+    /// [`CleanupPolicy::Delete`], which does not compact.
     #[doc(alias = "cleanup.policy")]
     pub fn cleanup_policy(mut self, policy: CleanupPolicy) -> Self {
         self.config.cleanup_policy = policy;
         self
     }
 
-    /// Begin a new segment once the last one's first record is this old. At least 1 ms; default 7 days.
+    /// Rolls a new segment when the first record of the active segment reaches this age. Minimum: 1 ms. Default: 7
+    /// days.
     #[doc(alias = "segment.ms")]
     pub fn segment_age(mut self, age: Duration) -> Self {
         self.config.segment_age = age;
@@ -119,50 +123,53 @@ impl TopicBuilder {
         self
     }
 
-    /// Who gives way first when the [disk budget](crate::BrokerBuilder::disk_budget) is spent: the lower number.
-    /// Default: 0.
+    /// Sets the topic's priority for the [disk budget](crate::BrokerBuilder::disk_budget). When the budget is
+    /// exhausted, topics with a lower number lose their old segments first. Default: 0.
     pub fn disk_priority(mut self, priority: u8) -> Self {
         self.config.disk_priority = priority;
         self
     }
 
-    /// Has the topic take atomic batches: see [`TopicConfig::atomic_batches`]. It cannot be altered later.
+    /// Enables atomic batches; see [`TopicConfig::atomic_batches`]. This setting cannot be changed after creation.
     #[doc(alias = "atomic.batches")]
     pub fn atomic_batches(mut self) -> Self {
         self.config.atomic_batches = true;
         self
     }
 
-    /// All settings at once, for example as they were read from text.
+    /// Replaces the whole configuration, for example with one that was parsed from text.
     pub fn config(mut self, config: TopicConfig) -> Self {
         self.config = config;
         self
     }
 
-    /// Makes the topic.
+    /// Creates the topic.
     ///
     /// # Errors
-    /// [`TopicExists`](crate::Error::TopicExists); [`InvalidName`](crate::Error::InvalidName) and
-    /// [`InvalidConfig`](crate::Error::InvalidConfig) name the limit; [`Denied`](crate::Error::Denied),
-    /// [`StorageFull`](crate::Error::StorageFull), [`Io`](crate::Error::Io).
+    /// - [`TopicExists`](crate::Error::TopicExists) if the name is taken.
+    /// - [`InvalidName`](crate::Error::InvalidName) or [`InvalidConfig`](crate::Error::InvalidConfig), which state the
+    ///   violated limit.
+    /// - [`Denied`](crate::Error::Denied), [`StorageFull`](crate::Error::StorageFull) or [`Io`](crate::Error::Io).
     pub fn create(self) -> Result<Topic> {
         self.get(Want::Create)
     }
 
-    /// Opens the topic that is there, whatever a crash left of it.
+    /// Opens an existing topic, running crash recovery if necessary.
     ///
     /// # Errors
-    /// [`Denied`](crate::Error::Denied), whether or not it is there; [`UnknownTopic`](crate::Error::UnknownTopic);
-    /// [`Damaged`](crate::Error::Damaged) if the end of a partition cannot be told and the broker was not told to pass
-    /// over damage; [`UnsupportedVersion`](crate::Error::UnsupportedVersion), [`Io`](crate::Error::Io).
+    /// - [`Denied`](crate::Error::Denied) if the caller lacks permission, whether or not the topic exists.
+    /// - [`UnknownTopic`](crate::Error::UnknownTopic) if the topic does not exist.
+    /// - [`Damaged`](crate::Error::Damaged) if corruption hides the end of a partition and the broker is not configured
+    ///   to skip corrupt data.
+    /// - [`UnsupportedVersion`](crate::Error::UnsupportedVersion) or [`Io`](crate::Error::Io).
     pub fn open(self) -> Result<Topic> {
         self.get(Want::Open)
     }
 
-    /// Opens the topic, or makes it if it is not there.
+    /// Opens the topic, or creates it if it does not exist.
     ///
     /// # Errors
-    /// As [`open`](Self::open) and [`create`](Self::create).
+    /// See [`open`](Self::open) and [`create`](Self::create).
     pub fn open_or_create(self) -> Result<Topic> {
         self.get(Want::OpenOrCreate)
     }

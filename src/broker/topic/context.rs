@@ -23,11 +23,11 @@ use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Clock;
 use crate::platform::worker::Worker;
 
-/// The part of the directory that a node of a cluster has, and the file in it that makes it a member (F-27).
+/// The subdirectory that holds a node's cluster state. Its `IDENTITY` file marks the node as a cluster member (F-27).
 pub(crate) const CLUSTER: &str = "cluster";
 pub(crate) const IDENTITY: &str = "identity";
 
-/// Whether a directory is that of a cluster's member.
+/// Returns whether `dir` is the data directory of a cluster node.
 ///
 /// # Errors
 /// [`Error::Io`].
@@ -40,7 +40,8 @@ pub(crate) fn is_members(fs: &dyn Fs, dir: &Path) -> Result<bool> {
     }
 }
 
-/// What all topics of a broker share: the directory, and the lock on it for as long as anyone uses any of them.
+/// State shared by all topics of a broker. It holds the data directory lock until the broker is closed or the last
+/// reference is dropped.
 #[derive(Debug)]
 pub(crate) struct Home {
     pub(crate) fs: Arc<dyn Fs>,
@@ -48,38 +49,38 @@ pub(crate) struct Home {
     pub(crate) clock: Clock,
     pub(crate) on_damage: OnDamage,
     pub(crate) min_free: u64,
-    /// For requests of clients, in bytes.
+    /// Memory limit for requests from network clients, in bytes.
     pub(crate) request_memory: usize,
-    /// Who is asked before somebody may do something.
+    /// Authorizes operations.
     pub(crate) guard: Arc<Guard>,
-    /// Who may have how much.
+    /// Enforces quotas.
     pub(crate) limiter: Arc<Limiter>,
-    /// Which topics there are.
+    /// The list of topics.
     pub(crate) meta: Meta,
     pub(crate) housekeeper: Arc<Housekeeper>,
     pub(crate) alerts: Arc<Alerts>,
     pub(crate) workers: Workers,
     pub(crate) lingerer: Arc<Lingerer>,
     pub(crate) producer_ids: ProducerIds,
-    /// The other hosts of the cluster, if this is one of several; set before any topic is opened.
+    /// Interface to the cluster; unset on a standalone broker. Set before any topic is opened.
     pub(crate) replication: OnceLock<Arc<dyn Replication>>,
     /// Set when the broker is opened, with the feature `network`.
     pub(crate) transaction_coordinator: OnceLock<Weak<dyn TransactionCoordinator>>,
-    /// Closes the broker, since the disk takes as long as it takes.
+    /// Background thread that closes the broker, because the final disk I/O can take arbitrarily long.
     pub(crate) closer: Worker<Box<dyn FnOnce() + Send>>,
     pub(crate) is_closed: AtomicBool,
-    /// `None` once it was given back by closing. Guards only itself.
+    /// The data directory lock, or `None` after closing has released it. The mutex protects only this field.
     pub(crate) lock: Mutex<Option<Arc<dyn crate::platform::fs::File>>>,
 }
 
 impl Home {
-    /// Refuses once the broker was closed.
+    /// Returns [`Error::Closed`] if the broker has been closed.
     pub(crate) fn check_open(&self) -> Result<()> {
         // Acquire: pairs with the Release in `Broker::close`.
         if self.is_closed.load(Ordering::Acquire) { Err(Error::Closed { what: "the broker" }) } else { Ok(()) }
     }
 
-    /// Refuses where all that is here is a cluster's, of which this broker is no member.
+    /// Returns an error if this broker is a cluster client, which stores no data of its own.
     ///
     /// # Errors
     /// [`Error::Unsupported`].
@@ -87,12 +88,12 @@ impl Home {
         if !self.replication.get().is_some_and(|others| others.is_visitor()) {
             return Ok(());
         }
-        let what = "this broker uses a cluster and is no member of it: queues, groups' administration, ACLs, quotas and \
-                    ports for clients are to be had on its nodes";
+        let what = "this broker is a cluster client, not a cluster member; use one of the cluster's nodes for queues, \
+                    group administration, ACLs, quotas and listeners";
         Err(Error::Unsupported { what: what.into() })
     }
 
-    /// Refuses acks that would mean less here than they say.
+    /// Rejects `Acks::Replicated` on a standalone broker, which cannot provide that guarantee.
     ///
     /// # Errors
     /// [`Error::NoCluster`].
@@ -100,10 +101,13 @@ impl Home {
         if acks != Acks::Replicated || self.replication.get().is_some() {
             return Ok(());
         }
-        Err(Error::NoCluster { what: "`Acks::Replicated`", way_out: "`Acks::Synced` is the most that one disk gives" })
+        Err(Error::NoCluster {
+            what: "`Acks::Replicated`",
+            way_out: "use `Acks::Synced`, the strongest guarantee of a standalone broker",
+        })
     }
 
-    /// Whether this is a node of a cluster, or has the directory of one.
+    /// Returns whether this broker runs in a cluster or has opened the data directory of a cluster node.
     ///
     /// # Errors
     /// [`Error::Io`].
@@ -120,19 +124,19 @@ impl Home {
         self.dir.join("topics")
     }
 
-    /// Removes what is left of topics that were deleted. What cannot be removed now is left to the next time.
+    /// Removes the remaining files of deleted topics. Files that cannot be removed are retried on the next call.
     pub(crate) fn remove_deleted(&self) -> Result<()> {
         let deleted = self.meta.deleted();
         if deleted.is_empty() {
             return Ok(());
         }
-        // One that cannot be removed keeps no other.
+        // Try every topic, even if one fails.
         let removed: Vec<_> = deleted.into_iter().map(|id| self.remove_left(id)).collect();
         self.housekeeper.measure();
         removed.into_iter().collect()
     }
 
-    /// The same for one of them.
+    /// Removes the directories, producer names and pending-deletion entry of one deleted topic.
     pub(crate) fn remove_left(&self, id: TopicId) -> Result<()> {
         self.remove_dirs(id)?;
         self.producer_ids.forget(id);
@@ -140,7 +144,7 @@ impl Home {
         Ok(())
     }
 
-    /// Makes a directory of the broker's own, with those above it.
+    /// Durably creates a directory inside the data directory, including missing parents.
     pub(crate) fn make_dir(&self, dir: &Path) -> Result<()> {
         let Some(above) = dir.parent().filter(|_| dir != self.dir) else { return Ok(()) };
         self.make_dir(above)?;
@@ -149,7 +153,7 @@ impl Home {
     }
 
     fn remove_dir(&self, dir: &Path) -> io::Result<()> {
-        // The thread that prepares segments may be at its last one.
+        // Retry, because the preallocation thread may still be creating one last segment file.
         const TRIES: usize = 16;
         for _ in 1..TRIES {
             match self.fs.remove_dir(dir) {
@@ -161,7 +165,7 @@ impl Home {
         self.fs.remove_dir(dir)
     }
 
-    /// Removes the directories of a topic, also those of partitions that were about to be added.
+    /// Removes all partition directories of a topic, including those left by an unfinished partition increase.
     pub(crate) fn remove_dirs(&self, id: TopicId) -> Result<()> {
         let topics = self.topics_dir();
         let names = self.fs.list(&topics).map_err(|e| Error::io("list", &topics, e))?;

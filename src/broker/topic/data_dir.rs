@@ -71,23 +71,23 @@ pub(crate) fn list(fs: &dyn Fs, dir: &Path) -> Result<Option<Vec<String>>> {
     }
 }
 
-/// Refuses a directory that belongs to another program. One that does not exist is fine.
+/// Rejects a directory that belongs to another program. Accepts a directory that does not exist.
 pub(crate) fn check_not_foreign(fs: &dyn Fs, dir: &Path) -> Result<()> {
     let names = list(fs, dir)?.unwrap_or_default();
     match names.iter().find(|name| !is_system_name(name)) {
         Some(foreign) if !names.iter().any(|name| is_broker_name(name)) => {
-            Err(refuse(dir, format!("it holds {foreign:?}")))
+            Err(refuse(dir, format!("it contains {foreign:?}")))
         }
         _ => Ok(()),
     }
 }
 
-/// Refuses a directory that no broker has used.
+/// Rejects a directory that no broker has used.
 pub(crate) fn check_used(fs: &dyn Fs, dir: &Path) -> Result<()> {
     match list(fs, dir)? {
         None => Err(refuse(dir, "there is no such directory")),
         Some(names) if names.iter().any(|name| is_broker_name(name)) => Ok(()),
-        Some(_) => Err(refuse(dir, "it holds no topics")),
+        Some(_) => Err(refuse(dir, "it contains no topics")),
     }
 }
 
@@ -96,7 +96,8 @@ pub(crate) fn check_used(fs: &dyn Fs, dir: &Path) -> Result<()> {
 /// # Errors
 /// [`Error::NotADataDirectory`] names the file and the remedy; [`Error::UnsupportedVersion`], [`Error::Io`].
 pub(crate) fn check(fs: &Arc<dyn Fs>, dir: &Path) -> Result<Meta> {
-    // The listings come before `meta` is read: what a running broker creates in between is then listed in `meta`.
+    // List the directories before reading `meta`, so that `meta` covers every topic that a running broker has written
+    // to by the time of the listing.
     let names = list(&**fs, dir)?.unwrap_or_default();
     if names.iter().any(|name| name == BACKUP_UNFINISHED) {
         return Err(refuse(dir, "it is a backup that was not finished; delete it and make the backup again"));
@@ -126,13 +127,13 @@ pub(crate) fn check(fs: &Arc<dyn Fs>, dir: &Path) -> Result<Meta> {
     // A node fetches missing partitions from the other nodes.
     if partitions.is_none() && !is_node && !meta.topics().is_empty() {
         let reason = format!(
-            "`{TOPICS}/` is missing although `{META}` lists topics; mount it or restore it from a backup; to go on \
-             without their records, create it empty and skip damage"
+            "`{TOPICS}/` is missing although `{META}` lists topics; mount it or restore it from a backup; to continue \
+             without their records, create it empty and skip corrupt data"
         );
         return Err(refuse(dir, reason));
     }
     match check_producers(&**fs, dir, &names) {
-        // F-18: this version is refused when a producer needs the file.
+        // F-18: an unsupported version is reported later, when a producer needs the file.
         Ok(()) | Err(Error::UnsupportedVersion { .. }) => Ok(meta),
         Err(error) => Err(error),
     }
@@ -207,7 +208,7 @@ pub(crate) fn segments(fs: &dyn Fs, dir: &Path, owner: Owner) -> Result<BTreeMap
     Ok(segments)
 }
 
-/// Returns whether the directory belongs to a cluster node, and refuses Raft state without an identity (F-27).
+/// Returns whether the directory belongs to a cluster node. Rejects Raft state without an identity file (F-27).
 fn check_identity(fs: &dyn Fs, dir: &Path) -> Result<bool> {
     let names = list(fs, &dir.join(CLUSTER))?.unwrap_or_default();
     let is_node = names.iter().any(|name| name == IDENTITY);
@@ -221,7 +222,7 @@ fn check_identity(fs: &dyn Fs, dir: &Path) -> Result<bool> {
     Ok(is_node)
 }
 
-/// Refuses a `producers` file that is corrupt, missing, outdated or foreign (F-19).
+/// Rejects a `producers` file that is corrupt, missing, outdated or from another directory (F-19).
 ///
 /// With an outdated file the broker would give out producer ids again, and drop new records as duplicates. Without the
 /// file, named producers would get new ids and store their records a second time.
@@ -241,15 +242,15 @@ fn check_producers(fs: &dyn Fs, dir: &Path, names: &[String]) -> Result<()> {
     Err(refuse(dir, reason))
 }
 
-/// Makes the names of `dir`, of what is in it and of all above it durable. All above, since an earlier open may have
-/// made any of them and failed before it came to this.
+/// Fsyncs `dir` and all its ancestors, which makes their directory entries durable. The ancestors are included because
+/// an earlier open may have created them and failed before syncing them.
 pub(crate) fn sync_names(fs: &dyn Fs, dir: &Path) -> Result<()> {
     let sync = |path: &Path| fs.sync_dir(path).map_err(|e| Error::io("sync", path, e));
     sync(dir)?;
     for (distance, above) in dir.ancestors().skip(1).enumerate() {
         let above = if above.as_os_str().is_empty() { Path::new(".") } else { above };
         match sync(above) {
-            // One that we may not open was not made by us, and its parent holds its name.
+            // The broker cannot have created an ancestor that it has no permission to open, so skip it.
             Err(Error::Io { source, .. }) if distance > 0 && source.kind() == io::ErrorKind::PermissionDenied => {}
             synced => synced?,
         }

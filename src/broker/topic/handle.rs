@@ -1,4 +1,4 @@
-//! A topic: a named set of partitions that live in one broker's home.
+//! The public `Topic` handle: a named set of partitions in one broker.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -28,9 +28,10 @@ use crate::storage::file_name::partition_dir;
 use crate::storage::quarantine::Quarantine;
 use crate::storage::recovery::RecoveryReport;
 
-/// A topic: cheap to clone, usable from any thread.
+/// A handle to a topic. The handle is cheap to clone and can be used from any thread.
 ///
-/// Made by [`Broker::topic`](crate::Broker::topic). It keeps the broker's directory locked for as long as it lives.
+/// [`Broker::topic`](crate::Broker::topic) creates the handle. The broker's data directory stays locked until every
+/// handle is dropped or the broker is closed.
 #[derive(Clone)]
 pub struct Topic {
     inner: Arc<Inner>,
@@ -41,17 +42,18 @@ struct Inner {
     name: TopicName,
     id: TopicId,
     settings: Arc<Settings>,
-    /// Held while settings are altered and while the topic is deleted, also over I/O; no reader takes it. The list of
-    /// topics is locked under it.
+    /// Held while the topic is altered, deleted or closed, including during I/O. Readers never take this lock. Lock
+    /// order: this lock first, then the topic list.
     altering: Mutex<()>,
     is_deleted: AtomicBool,
-    /// Before the home, which may hold the lock.
+    /// Declared before the broker context, so that the partitions are dropped before the directory lock is released.
     partitions: Opened,
     home: Arc<Home>,
 }
 
-/// Open partitions, and those that were added later: a row that grows while it is read. They are given up when they are
-/// dropped: the directory's lock may go next.
+/// Append-only list of a topic's open partitions, which can grow while other threads read it.
+///
+/// Dropping the list abandons the partitions, because the data directory lock may be released next.
 struct Opened {
     partitions: Vec<Arc<Partition>>,
     added: OnceLock<Box<Opened>>,
@@ -83,14 +85,14 @@ impl Opened {
         count as PartitionId // at most `PARTITIONS_MAX`
     }
 
-    /// Puts some more behind the others. One caller at a time.
+    /// Appends `more` to the list. Callers must not run this concurrently.
     fn add(&self, more: Opened) {
         let mut last = self;
         while let Some(added) = last.added.get() {
             last = added;
         }
         let is_last = last.added.set(Box::new(more)).is_ok();
-        assert!(is_last, "partitions were added by two at a time");
+        assert!(is_last, "two threads added partitions concurrently");
     }
 }
 
@@ -103,7 +105,7 @@ impl Drop for Opened {
 }
 
 impl Topic {
-    /// Opens all partitions of a topic, making those that are not there.
+    /// Opens all partitions of a topic, creating any that do not exist.
     pub(crate) fn open(home: Arc<Home>, name: TopicName, entry: Entry, is_new: bool) -> Result<Self> {
         let Entry { id, config } = entry;
         let count = config.partitions;
@@ -115,52 +117,54 @@ impl Topic {
         Ok(Self { inner, caller: Caller::default() })
     }
 
-    /// The same topic in somebody's hands.
+    /// Returns a handle to this topic that acts on behalf of `caller`.
     pub(crate) fn for_caller(&self, caller: &Caller) -> Self {
         Self { inner: Arc::clone(&self.inner), caller: caller.clone() }
     }
 
-    /// In whose name this handle acts.
+    /// Returns the caller on whose behalf this handle acts.
     pub(crate) fn caller(&self) -> &Caller {
         &self.caller
     }
 
-    /// Counts what this handle's owner sends to it or reads from it.
+    /// Returns a quota meter for the traffic between this handle's principal and the topic.
     pub(crate) fn meter(&self, measure: Measure) -> Meter {
         let payer = |principal: &Principal| Payer { principal: principal.clone(), client: "".into() };
         let payer = self.caller.principal().map(payer);
         Meter::new(&self.home().limiter, measure, payer, Some(self.name().clone()))
     }
 
-    /// The same as [permissions](Caller::check) know it.
+    /// Returns this topic as a resource for [authorization checks](Caller::check).
     pub(crate) fn resource(&self) -> Resource<'_> {
         Resource::topic(self.name().as_str())
     }
 
-    /// The topic's name.
+    /// Returns the topic's name.
     pub fn name(&self) -> &TopicName {
         &self.inner.name
     }
 
-    /// The topic's identity, which no other topic ever has.
+    /// Returns the topic's unique ID. A topic that is deleted and created again gets a new ID by default.
     pub fn id(&self) -> TopicId {
         self.inner.id
     }
 
-    /// The settings as they are now: what was decided when the topic was created, and [altered](Self::alter) since.
+    /// Returns the topic's current configuration, including changes made with [`alter`](Self::alter).
     pub fn config(&self) -> Arc<TopicConfig> {
         self.inner.settings.config()
     }
 
-    /// Alters settings while the topic is in use. They are on the disk when this returns, and hold from then on, also
-    /// for those who have the topic open: what is altered by `change` counts from the next append, segment or sync on.
-    /// Where others alter meanwhile, `change` is called again with what they have come to.
+    /// Changes the topic's configuration while the topic is in use.
     ///
-    /// - `partitions` can grow. Producers find the new ones at once, and records of a key may go to another partition
-    ///   from then on. Consumers that a broker has made find them when they poll next, those of [`Topic::consumer`] when
-    ///   they are built, and queues when they are opened.
-    /// - `segment_bytes` counts for new segments.
-    /// - `max_message_bytes` counts for records sent from now on. A batch that is on its way already is taken.
+    /// The new configuration is durable when this method returns. It applies to all handles, starting with the next
+    /// append, segment or fsync. If another thread alters the topic concurrently, `change` is called again with the
+    /// updated configuration.
+    ///
+    /// - `partitions` can only grow. Producers use the new partitions immediately, so a key may map to a different
+    ///   partition afterwards. Consumers created from a broker discover the partitions at their next poll. Consumers
+    ///   from [`Topic::consumer`] discover them only when built, and queues only when opened.
+    /// - `segment_bytes` applies to new segments.
+    /// - `max_message_bytes` applies to records sent after the change. A batch that is already in flight is accepted.
     ///
     /// ```
     /// use headwater::{Broker, Retention};
@@ -169,19 +173,20 @@ impl Topic {
     /// orders.alter(|config| config.retention = Retention::bytes(10 << 30))?;
     /// assert_eq!(orders.config().retention.bytes, Some(10 << 30));
     ///
-    /// let refusal = orders.alter(|config| config.partitions = 0).unwrap_err();
-    /// assert_eq!(refusal.kind(), "invalid_config"); // and nothing has changed
+    /// let error = orders.alter(|config| config.partitions = 0).unwrap_err();
+    /// assert_eq!(error.kind(), "invalid_config"); // and nothing has changed
     /// # Ok(())
     /// # }
     /// ```
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] names the limit; fewer partitions are refused too. [`Error::TopicDeleted`],
-    /// [`Error::Denied`], [`Error::Closed`]. [`Error::StorageFull`] and [`Error::Io`]: the old settings hold on.
+    /// - [`Error::InvalidConfig`] if a value is out of range or the partition count would shrink.
+    /// - [`Error::TopicDeleted`], [`Error::Denied`] or [`Error::Closed`].
+    /// - [`Error::StorageFull`] or [`Error::Io`]. The old configuration stays in effect.
     pub fn alter(&self, mut change: impl FnMut(&mut TopicConfig)) -> Result<()> {
         let Inner { name, id, home, .. } = &*self.inner;
         loop {
-            // A stranger's code: no lock is held.
+            // `change` is user code, so no lock is held while it runs.
             let before = self.config();
             let mut after = TopicConfig::clone(&before);
             change(&mut after);
@@ -208,10 +213,10 @@ impl Topic {
         }
     }
 
-    /// Gives the topic other settings, unless it has been given some since it had those `before`. Whether it has them.
+    /// Replaces the configuration with `after` if it still equals `before`. Returns whether it was replaced.
     ///
     /// # Errors
-    /// As [`alter`](Self::alter).
+    /// See [`alter`](Self::alter).
     pub(crate) fn alter_from(&self, before: &TopicConfig, after: Arc<TopicConfig>) -> Result<bool> {
         let Inner { name, id, settings, altering, partitions, home, .. } = &*self.inner;
         {
@@ -220,7 +225,7 @@ impl Topic {
             if *before != *self.config() {
                 return Ok(false);
             }
-            // First the files, then the list, as when a topic is made.
+            // Create the partition files before updating the topic list, so that every listed partition exists.
             let range = before.partitions..after.partitions;
             let is_more = !range.is_empty();
             let added = open_partitions(home, name, *id, settings, range, true)?;
@@ -235,34 +240,35 @@ impl Topic {
         Ok(true)
     }
 
-    /// How the last session of each partition ended and what was done about it.
+    /// Returns a report for each partition that says how it was last shut down and what recovery did.
     pub fn recovery(&self) -> impl Iterator<Item = &RecoveryReport> {
         self.inner.partitions.iter().map(|partition| partition.log().report())
     }
 
-    /// What each partition has done since it was opened, by partition.
+    /// Returns each partition's metrics since it was opened, indexed by partition number.
     pub fn metrics(&self) -> Vec<PartitionMetrics> {
         self.inner.partitions.iter().map(|partition| partition.metrics()).collect()
     }
 
-    /// The first offset of a partition, and the offset behind its last record.
+    /// Returns a partition's offset range, from the log start offset to the offset after the last record.
     ///
     /// # Errors
-    /// [`Error::UnknownPartition`], [`Error::TopicDeleted`], [`Error::Denied`]; [`Error::Timeout`] if only other hosts
-    /// have it, and none of them answers.
+    /// - [`Error::UnknownPartition`], [`Error::TopicDeleted`] or [`Error::Denied`].
+    /// - [`Error::Timeout`] if the partition is stored only on other nodes and none of them responds.
     pub fn offsets(&self, partition: PartitionId) -> Result<std::ops::Range<Offset>> {
         self.caller.check(Operation::Describe, &self.resource())?;
         self.check_there()?;
         self.partition(partition)?.log().offsets()
     }
 
-    /// Deletes the records of a partition before `offset`: the log begins exactly there from then on, durably, whether
-    /// or not that is within a segment or a batch. Whole segments before it are removed. Returns where the log begins,
-    /// which is further on if it did already.
+    /// Deletes a partition's records before `offset` and returns the new log start offset.
     ///
-    /// A consumer before that offset is told by its next poll, with [`Error::OffsetOutOfRange`]; what it was lent stays
-    /// readable. With `offsets(partition)?.end` everything there is goes, and the next record gets the offset that it
-    /// would have had.
+    /// The log start offset moves durably to exactly `offset`, even within a segment or a batch. Segments that lie
+    /// entirely before it are removed. The log start offset never moves backwards, so the result can be greater than
+    /// `offset`.
+    ///
+    /// A consumer positioned before the new start gets [`Error::OffsetOutOfRange`] from its next poll. Records that it
+    /// has already fetched stay readable. Pass `offsets(partition)?.end` to delete all records; offsets are not reset.
     ///
     /// ```
     /// use headwater::{Broker, Error, Record};
@@ -271,15 +277,16 @@ impl Topic {
     /// orders.producer()?.send_batch(&[Record::new(b"a"), Record::new(b"b"), Record::new(b"c")])?;
     /// assert_eq!(orders.delete_records_before(0, 2)?, 2);
     /// assert_eq!(orders.offsets(0)?, 2..3);
-    /// assert_eq!(orders.delete_records_before(0, 1)?, 2); // never back
+    /// assert_eq!(orders.delete_records_before(0, 1)?, 2); // the start never moves backwards
     /// assert!(matches!(orders.delete_records_before(0, 4), Err(Error::OffsetOutOfRange { end: 3, .. })));
     /// # Ok(())
     /// # }
     /// ```
     ///
     /// # Errors
-    /// [`Error::OffsetOutOfRange`] behind the end, [`Error::UnknownPartition`], [`Error::TopicDeleted`],
-    /// [`Error::Denied`], [`Error::Closed`]; [`Error::Fenced`] and [`Error::Io`] with nothing deleted.
+    /// - [`Error::OffsetOutOfRange`] if `offset` is greater than the log end offset.
+    /// - [`Error::UnknownPartition`], [`Error::TopicDeleted`], [`Error::Denied`] or [`Error::Closed`].
+    /// - [`Error::Fenced`] (the partition has failed) or [`Error::Io`]. No records are deleted.
     #[doc(alias = "DeleteRecords")]
     pub fn delete_records_before(&self, partition: PartitionId, offset: Offset) -> Result<Offset> {
         self.caller.check(Operation::Delete, &self.resource())?;
@@ -287,7 +294,7 @@ impl Topic {
         self.partition(partition)?.delete_before(offset)
     }
 
-    /// How many partitions there are now.
+    /// Returns the current number of partitions.
     pub(crate) fn partition_count(&self) -> PartitionId {
         self.inner.partitions.count()
     }
@@ -304,8 +311,10 @@ impl Topic {
         &self.inner.home
     }
 
-    /// In a cluster, rejects a send for which this node's disk budget has no room. Once the cluster has committed a batch,
-    /// replicas cannot reject it any more and have to wait for space. A single broker finds out when it appends.
+    /// In a cluster, rejects a send that would exceed this node's disk budget.
+    ///
+    /// The check happens before replication, because replicas cannot reject a committed batch and must wait for space.
+    /// A standalone broker checks the budget when it appends instead.
     pub(crate) fn check_budget(&self, bytes: impl FnOnce() -> usize) -> Result<()> {
         let home = self.home();
         if home.replication.get().is_none() {
@@ -329,12 +338,11 @@ impl Topic {
         if record.key.is_some() || !self.inner.settings.compacts() {
             return Ok(());
         }
-        let what =
-            format!("a record without a key, in {}, of which only the last record of each key is kept", self.name());
+        let what = format!("a record without a key cannot be sent to the compacted topic {}; set a key", self.name());
         Err(Error::InvalidRecord { what })
     }
 
-    /// Refuses once the broker was closed or the topic deleted.
+    /// Returns an error if the broker is closed or the topic has been deleted.
     pub(crate) fn check_open(&self) -> Result<()> {
         self.inner.home.check_open()?;
         self.check_there()
@@ -348,39 +356,40 @@ impl Topic {
         Ok(())
     }
 
-    /// Has `delete` take the topic off the list, with nobody altering it meanwhile.
+    /// Runs `delete`, which removes the topic from the topic list, and marks the topic as deleted if it succeeds.
+    /// Concurrent configuration changes are blocked meanwhile.
     pub(crate) fn delete_with<R>(&self, delete: impl FnOnce() -> Result<R>) -> Result<R> {
         let altering = self.inner.altering.lock();
         let deleted = delete()?;
-        // Release: pairs with the Acquire in `check_there`.
+        // Release: pairs with the Acquire in `check_not_deleted`.
         self.inner.is_deleted.store(true, Ordering::Release);
         drop(altering);
         Ok(deleted)
     }
 
-    /// The topic was deleted: nothing is taken or written from now on, and everybody who waits is told. Call it with
-    /// no lock held: a waker is a stranger's code.
+    /// Stops all writes to the partitions of a deleted topic and wakes their waiters. Call this with no lock held,
+    /// because wakers run user code.
     pub(crate) fn end_deleted(&self) {
         for partition in self.inner.partitions.iter() {
             partition.end_deleted();
         }
     }
 
-    /// Has everybody submit what they hold back.
+    /// Makes all producers of this topic submit their pending batches.
     pub(crate) fn gather(&self) {
         self.inner.partitions.iter().for_each(|partition| partition.gather());
     }
 
-    /// Closes every partition, and says what went wrong first, after all were tried.
+    /// Closes every partition, even if some fail, and returns the first error.
     pub(crate) fn close(&self) -> Result<()> {
-        // Nobody is in the middle of altering it when the directory is given back.
+        // Wait for any configuration change to finish before the directory lock is released.
         let _altering = self.inner.altering.lock();
         let closed: Vec<_> = self.inner.partitions.iter().map(|partition| partition.close()).collect();
         closed.into_iter().collect()
     }
 }
 
-/// Opens some partitions of a topic. If one cannot be opened those before it are let go of, as whole topics are.
+/// Opens the partitions in `range`. If one fails to open, the partitions opened so far are abandoned.
 fn open_partitions(
     home: &Home,
     name: &TopicName,
@@ -406,7 +415,7 @@ fn open_partitions(
             owner: Owner { topic: id, partition },
             settings: Arc::clone(settings),
             clock: home.clock.clone(),
-            // A replica that passed over damage would differ from the others, and hand the gap on.
+            // A replica that skipped corrupt data would diverge and could replicate the gap to other nodes.
             on_damage: if replication.is_some() { OnDamage::Refuse } else { home.on_damage },
             min_free: home.min_free,
             budget: Arc::clone(home.housekeeper.budget()),
@@ -426,7 +435,7 @@ fn open_partitions(
         }
         opened.partitions.push(partition);
     }
-    // The names of the partitions' directories, before anything in them is acked.
+    // Make the partitions' directory entries durable before any record in them is acknowledged.
     let topics = home.topics_dir();
     home.fs.sync_dir(&topics).map_err(|e| Error::io("sync", &topics, e))?;
     Ok(opened)

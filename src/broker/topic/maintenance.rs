@@ -1,12 +1,11 @@
-//! What has to be done from time to time whether or not anybody asks: retention, the disk budget, compaction, expiry.
+//! Periodic background work: retention, disk budget enforcement, compaction and offset expiry.
 //!
-//! A pass first has the [`Loader`] open what an earlier session left and nobody has asked for. It then visits the open
-//! partitions one after the other, and holds none of them longer than it works there: it has no hold on topics or on the
-//! broker, so it keeps nothing alive. No lock is taken that a reader needs; the pen is taken for a moment where a segment is
-//! due to be sealed, as an append would.
+//! A pass first asks the [`Loader`] to open stored topics that need maintenance and that no client has opened. It then
+//! visits the open partitions one at a time. It keeps only weak references between visits, so it does not keep topics
+//! or the broker alive. A pass takes no lock that readers need. It takes the append lock briefly to roll a segment.
 //!
-//! Compaction may take minutes. It has a thread of its own, which leaves the cores to others, so that neither retention
-//! nor the disk budget waits for it.
+//! Compaction can take minutes. It runs on a separate low-priority thread, so that it does not delay retention or the
+//! disk budget.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -32,68 +31,69 @@ use crate::platform::sync::{AtomicBool, Ordering, step_back};
 use crate::platform::time::{Clock, Deadline};
 use crate::platform::worker::Worker;
 
-/// What one pass of housekeeping has done.
+/// Counts of the work done by one housekeeping pass.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct Housekept {
-    /// Segments that were sealed since they were too old to be written on, or all in them was.
+    /// Number of segments rolled because they reached their maximum age or contained only records that can be deleted.
     pub segments_rolled: u64,
-    /// Segments that were let go.
+    /// Number of segments deleted.
     pub segments_deleted: u64,
-    /// What they took on the disk.
+    /// Disk space that the deleted segments occupied, in bytes.
     pub bytes_deleted: u64,
-    /// Segments that were compacted: written anew with the last record of each key.
+    /// Number of segments that compaction rewrote to keep only the latest record of each key.
     pub segments_compacted: u64,
-    /// By how many bytes that has made them smaller.
+    /// Number of bytes freed by compaction.
     pub bytes_compacted: u64,
-    /// Records that went by it: superseded ones, and tombstones that were due.
+    /// Number of records removed by compaction: superseded records and expired tombstones.
     pub records_compacted: u64,
-    /// Committed offsets that were taken out: of groups that nobody has read for in a long time, and of deleted topics.
+    /// Number of committed offsets removed because their group was inactive for too long or their topic was deleted.
     pub offsets_expired: u64,
 }
 
-/// Whose work is done here, and when.
+/// Schedules and runs the maintenance passes of one broker.
 pub(crate) struct Housekeeper {
     fs: Arc<dyn Fs>,
     topics_dir: PathBuf,
     clock: Clock,
     interval: Duration,
     budget: Arc<Budget>,
-    /// For the keys of one compaction, in bytes.
+    /// Memory limit for the key map of one compaction, in bytes.
     compaction_memory: usize,
-    /// The thread; `None` where there are to be none.
+    /// The maintenance thread, or `None` if background threads are disabled.
     worker: Option<Arc<Worker<Call>>>,
-    /// The thread that compacts; `None` where there are to be none.
+    /// The compaction thread, or `None` if background threads are disabled.
     compactor: Option<Worker<Client>>,
-    /// The compactor has a job in the name of nobody, and has not begun it.
+    /// Whether a background compaction job (one without a waiting caller) is queued and has not started.
     is_compaction_asked: AtomicBool,
-    /// When the next periodic pass is due, if one is. Also keeps the threads from being ended while a job is submitted.
+    /// Deadline of the next periodic pass, if any. Holding this lock also prevents the threads from being stopped while
+    /// a job is submitted.
     next_tick: Mutex<Option<Deadline>>,
     /// When the broker was opened.
     started: Timestamp,
-    /// `None` once there is nothing left to load. Held while it runs, so that whoever removes it waits for that.
+    /// `None` when nothing is left to load. Locked while the loader runs, so removing the loader waits for it.
     loader: Mutex<Option<Weak<dyn Loader>>>,
-    /// Partitions that are open, and some that were. Guards only itself.
+    /// The open partitions, plus dead references to closed ones. The mutex protects only this field.
     wards: Mutex<Vec<Weak<Partition>>>,
-    /// Who has something of their own to see to. Held while that is done: so nobody is kept alive by it who was
-    /// [let off](Self::let_off).
+    /// Additional tasks to run in each pass. Locked while they run, so a pass holds no reference to a task after
+    /// [`remove_task`](Self::remove_task) returns.
     chores: Mutex<Vec<Weak<dyn Chore>>>,
-    /// One pass at a time. Nobody else takes it.
+    /// Serializes passes. No other code takes this lock.
     passing: Mutex<()>,
     is_ended: AtomicBool,
 }
 
-/// Who waits for a compaction to end, if anybody does.
+/// Channel for the result of a compaction, or `None` if no caller is waiting.
 type Client = Option<Sender<Result<Housekept>>>;
 
-/// Has something to see to at each pass, and knows how far groups have come.
+/// A task that runs in every maintenance pass and can report the progress of consumer groups.
 pub(crate) trait Chore: Send + Sync {
-    /// For each partition that any group has committed in, the least offset that a group still needs; for the one who
-    /// keeps the groups.
+    /// Returns the lowest offset that any group still needs, for each partition that has committed offsets. The default
+    /// is empty, for tasks that do not manage groups.
     fn passed(&self) -> BTreeMap<(TopicId, PartitionId), Offset> {
         BTreeMap::new()
     }
-    /// Sees to it, and notes what was done.
+    /// Runs the task and adds its work to the report.
     fn see_to(&self, kept: &mut Housekept) -> Result<()>;
 }
 
@@ -103,14 +103,15 @@ pub(crate) trait Loader: Send + Sync {
     fn load(&self) -> Result<bool>;
 }
 
-/// The first pass after a restart comes after this fraction of the interval, 5 s by default: a process that is restarted
-/// often must get its passes too.
+/// Divides the interval to give the delay of the first pass after a restart (5 s by default). The delay is short so
+/// that maintenance also runs in a process that restarts often.
 const FIRST_PASS_DIVISOR: u32 = 6;
-/// A short `max.compaction.lag.ms` makes passes up to so many times as frequent: one a second by default.
+/// Maximum factor by which a short `max.compaction.lag.ms` increases the pass frequency. With the default interval,
+/// that allows one pass per second.
 const SPEEDUP_MAX: u32 = 30;
 
 impl Housekeeper {
-    /// Nothing runs until there is something to do.
+    /// Creates the scheduler. No thread starts until there is work to do.
     pub(crate) fn new(
         fs: Arc<dyn Fs>,
         dir: &Path,
@@ -149,12 +150,12 @@ impl Housekeeper {
         this
     }
 
-    /// What all topics may take.
+    /// Returns the disk budget shared by all topics.
     pub(crate) fn budget(&self) -> &Arc<Budget> {
         &self.budget
     }
 
-    /// From now on this is seen to at each pass, behind everything else.
+    /// Registers a task to run in every pass, after retention and disk budget enforcement.
     pub(crate) fn take_on(&self, chore: Weak<dyn Chore>) {
         let mut chores = self.chores.lock();
         if !chores.iter().any(|known| known.ptr_eq(&chore)) {
@@ -183,30 +184,30 @@ impl Housekeeper {
         Ok(())
     }
 
-    /// Takes care of a partition for as long as somebody has it open.
+    /// Registers a partition for maintenance for as long as the partition stays open.
     pub(crate) fn look_after(&self, partition: &Arc<Partition>) {
         partition.log().inherit_before(self.started);
         let mut wards = self.wards.lock();
         if wards.len() == wards.capacity() {
-            // About to grow: so it is no longer than twice what is open.
+            // Prune closed partitions before the vector grows, which bounds it to twice the number of open ones.
             wards.retain(|ward| ward.strong_count() > 0);
         }
         wards.push(Arc::downgrade(partition));
     }
 
-    /// A topic was opened or altered: has the thread come by if there is something to do for it.
+    /// Schedules a pass if a newly opened or altered topic with this configuration needs maintenance.
     pub(crate) fn expect_work(&self, config: &TopicConfig) {
         if let Some(interval) = self.interval_for(config) {
             self.tick_within(interval);
         }
     }
 
-    /// This is not seen to any more. Waits until what is in hand is done.
+    /// Unregisters a task. Blocks until any running tasks have finished.
     pub(crate) fn let_off(&self, chore: &dyn Chore) {
         self.chores.lock().retain(|known| !std::ptr::addr_eq(known.as_ptr(), chore));
     }
 
-    /// Has the thread come by soon, once for all who ask before it does.
+    /// Requests a pass soon. Requests made before the pass starts are coalesced.
     pub(crate) fn hurry(&self) {
         if !self.is_ended() {
             self.budget.ask();
@@ -237,9 +238,10 @@ impl Housekeeper {
         }
     }
 
-    /// The thread's turn. What fails is met again at the next, and by whoever appends.
+    /// Runs one pass on the maintenance thread and schedules the next. Errors are ignored here, because the next pass
+    /// retries the work and appends report the failure.
     fn come_by(&self, call: Call) {
-        // An earlier tick has taken this one's place.
+        // Skip a tick that was superseded by an earlier one.
         if call == Call::Tick && self.next_tick.lock().is_none_or(|next| next.left().is_some()) {
             return;
         }
@@ -252,7 +254,7 @@ impl Housekeeper {
         if call == Call::Now {
             return;
         }
-        // Before the other lock, which a running loader takes.
+        // Read this before locking `next_tick`, because a running loader takes that lock.
         let has_loader = self.loader.lock().is_some();
         let mut next_tick = self.next_tick.lock();
         let has_chore = has_loader || self.chores.lock().iter().any(|chore| chore.strong_count() > 0);
@@ -263,17 +265,17 @@ impl Housekeeper {
         }
         if next_tick.is_none() {
             self.end_threads();
-            // Who has asked and was to wait is forgotten with it.
+            // Stopping the thread discards any delayed budget request, so clear the pending flag.
             self.budget.answer();
         }
     }
 
-    /// The partitions that are open.
+    /// Returns the open partitions.
     pub(crate) fn open(&self) -> Vec<Arc<Partition>> {
         self.wards.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// No pass is begun any more, and one that is under way ends with the partition it is at.
+    /// Stops maintenance. No new pass starts, and a running pass stops after its current partition.
     pub(crate) fn end(&self) {
         // Release: pairs with the Acquire in `is_ended`.
         self.is_ended.store(true, Ordering::Release);
@@ -282,7 +284,7 @@ impl Housekeeper {
         self.end_threads();
     }
 
-    /// Each ends with what it is at.
+    /// Tells both threads to exit after their current job.
     fn end_threads(&self) {
         self.worker.iter().for_each(|worker| worker.end());
         self.compactor.iter().for_each(Worker::end);
@@ -293,10 +295,10 @@ impl Housekeeper {
         self.is_ended.load(Ordering::Acquire)
     }
 
-    /// Does all there is to do, once. A partition that fails keeps no other from its turn.
+    /// Runs one full pass, including compaction. A failure in one partition does not stop work on the others.
     ///
     /// # Errors
-    /// The first that was met.
+    /// Returns the first error that occurred.
     pub(crate) fn pass(&self) -> Result<Housekept> {
         let mut kept = Housekept::default();
         let tended = self.tend(&mut kept);
@@ -310,12 +312,12 @@ impl Housekeeper {
         }
     }
 
-    /// Everything but compaction.
+    /// Runs all maintenance except compaction.
     fn tend(&self, kept: &mut Housekept) -> Result<()> {
         let _passing = self.passing.lock();
         let mut failed = self.load().err();
         if !self.budget.is_below_mark(0) {
-            // The count does not know what was freed since the last pass.
+            // The usage counter does not include space freed since the last pass, so measure again.
             self.measure();
         }
         let wards = self.wards.lock().clone();
@@ -335,7 +337,7 @@ impl Housekeeper {
         failed.map_or(Ok(()), Err).and(done).and(seen_to)
     }
 
-    /// Everything that one partition needs, but compaction.
+    /// Rolls the active segment of one partition if it is due, and applies retention.
     fn keep_partition(
         &self,
         partition: &Partition,
@@ -350,14 +352,15 @@ impl Housekeeper {
         }
         let passed = passed.get(&log.place()).copied().filter(|_| partition.is_coordinated_here());
         if log.remote().is_some() {
-            // Those who have its segments see to the other limits.
+            // The nodes that store the partition enforce the other retention limits.
             let consumed = passed.filter(|passed| config.retention.until_consumed && *passed > log.start());
             return consumed.filter(|_| lets_go(&config)).map_or(Ok(()), |end| partition.trim_to(end).map(drop));
         }
-        // First, so that what is sealed now can go now. On a full disk it fails, and what was sealed before is to go all the
-        // more.
+        // Roll first, so that the sealed segment can be deleted in this pass. Rolling fails on a full disk, so its
+        // error is returned only after the older segments have been deleted.
         let age = config.retention.age.filter(|_| lets_go(&config));
-        // When space is short, an active segment that nobody needs any more must go too: it may hold the whole budget.
+        // When space is short, also roll an active segment whose records are no longer needed, because that segment may
+        // occupy the whole budget.
         let consumed = passed.filter(|_| config.retention.until_consumed && lets_go(&config)).unwrap_or(0);
         let unneeded = Some(log.end()).filter(|end| consumed.max(log.start()) >= *end && log.is_short_of_space());
         let expired = age.and_then(|age| log.end_if_expired(now, age)).or(unneeded);
@@ -373,39 +376,40 @@ impl Housekeeper {
         rolled.map(drop)
     }
 
-    /// Has the compactor come by, if there may be anything for it, once for all who ask before it does.
+    /// Queues a background compaction if any open partition is compacted and no such job is queued yet.
     fn compact_later(&self) {
-        // Relaxed, twice: a request; one that is seen late is met by the next tick.
+        // Relaxed (both accesses): the flag only coalesces requests, and the next tick repeats a missed one.
         if self.compacts_any() && !self.is_compaction_asked.swap(true, Ordering::Relaxed) && !self.submit(None) {
             self.is_compaction_asked.store(false, Ordering::Relaxed);
         }
     }
 
-    /// Has the compactor do what is due, and waits for it.
+    /// Compacts the partitions that are due and blocks until done. Uses the compaction thread if it is available.
     fn compact(&self) -> Result<Housekept> {
         let (client, compacted) = channel::bounded(1);
         if self.compacts_any() && self.submit(Some(client)) {
-            // Nothing comes of a job that panics: the panic hook has said so.
+            // A job that panics sends no result. The panic hook has already reported the panic.
             return compacted.recv().unwrap_or_else(|_| Ok(Housekept::default()));
         }
         self.compact_all()
     }
 
-    /// Whether the compactor has the job.
+    /// Submits a job to the compaction thread and returns whether the job was accepted.
     fn submit(&self, client: Client) -> bool {
-        // Nobody ends the thread while it is held, and once that was done there is to be no other.
+        // Holding `next_tick` keeps `end` from stopping the thread between the check and the submission, which would
+        // start a new thread after shutdown.
         let _next_tick = self.next_tick.lock();
         !self.is_ended() && self.compactor.as_ref().is_some_and(|compactor| compactor.submit(client).is_ok())
     }
 
-    /// The compactor's turn.
+    /// Runs one job on the compaction thread and sends the result to the waiting caller, if any.
     fn compact_for(&self, client: &Client) {
         step_back();
         if client.is_none() {
-            // Relaxed: as in `compact_later`.
+            // Relaxed: the flag only coalesces requests; see `compact_later`.
             self.is_compaction_asked.store(false, Ordering::Relaxed);
         }
-        // What fails is met again at the next turn; who has asked waits for the answer.
+        // A failed compaction is retried by the next job. Only a waiting caller receives the error.
         let compacted = self.compact_all();
         let _ = client.as_ref().map(|client| client.send(compacted));
     }
@@ -414,7 +418,7 @@ impl Housekeeper {
         self.open().iter().any(|partition| partition.log().settings().config().cleanup_policy.compacts())
     }
 
-    /// Compacts what is due, partition by partition. One that fails keeps no other from its turn.
+    /// Compacts each partition that is due. A failure in one partition does not stop work on the others.
     fn compact_all(&self) -> Result<Housekept> {
         let (wards, now) = (self.wards.lock().clone(), self.clock.now());
         let (mut kept, mut failed) = (Housekept::default(), None);
@@ -446,7 +450,8 @@ impl Housekeeper {
         seen_to.into_iter().collect()
     }
 
-    /// How far groups have come, if any partition is to be kept only until they have.
+    /// Returns the lowest offset that groups still need in each partition, or an empty map if no open partition uses
+    /// `until_consumed` retention.
     fn passed_if_asked(&self, wards: &[Weak<Partition>]) -> BTreeMap<(TopicId, PartitionId), Offset> {
         let is_asked = |config: Arc<TopicConfig>| config.retention.until_consumed && lets_go(&config);
         let mut open = wards.iter().filter_map(Weak::upgrade);
@@ -457,8 +462,10 @@ impl Housekeeper {
         chores.iter().filter_map(Weak::upgrade).flat_map(|chore| chore.passed()).collect()
     }
 
-    /// Frees space until the budget has room again. Spare files go first, because they hold no records. Then old segments
-    /// go, of the topics that [yield to the budget](yields_to_budget): the lowest priority first, then the oldest.
+    /// Frees disk space until usage drops to the budget's threshold.
+    ///
+    /// Preallocated segments are deleted first, because they hold no records. Then old segments of the topics that
+    /// [yield to the budget](yields_to_budget) are deleted, ordered by lowest priority and then by age.
     fn keep_budget(&self, wards: &[Weak<Partition>], now: Timestamp, kept: &mut Housekept) -> Result<()> {
         let Some(limit) = self.budget.limit() else { return Ok(()) };
         let mut used = self.measure();
@@ -502,13 +509,13 @@ impl Housekeeper {
         failed.map_or(Ok(()), Err)
     }
 
-    /// Has those who ask for room wait if there is none left to be made.
+    /// Records whether usage is still above the threshold. If it is, further requests for a pass are delayed.
     fn note_room(&self) {
         let is_spent = |limit| self.measure() > Budget::mark(limit);
         self.budget.note_pass(self.budget.limit().is_some_and(is_spent));
     }
 
-    /// Counts what all topics take, also those that nobody has open.
+    /// Measures the disk usage of all topics, open or not, and updates the budget. Returns 0 if there is no budget.
     pub(crate) fn measure(&self) -> u64 {
         if self.budget.limit().is_none() {
             return 0;
@@ -530,7 +537,7 @@ impl Housekept {
     }
 }
 
-/// Whether anything of a topic is ever let go.
+/// Returns whether retention can ever delete records of a topic with this configuration.
 fn lets_go(config: &TopicConfig) -> bool {
     config.cleanup_policy.deletes() && config.retention != Retention::forever()
 }
@@ -546,7 +553,7 @@ fn yields_to_budget(config: &TopicConfig) -> bool {
     lets_go(config) && (!config.retention.until_consumed || seeded_bug!("retention_budget_deletes_unconsumed"))
 }
 
-/// What the files of all partitions take. One that is gone by the time it is looked at takes nothing.
+/// Returns the disk space allocated to all partition files. A file that disappears during the scan counts as zero.
 fn size_of(fs: &dyn Fs, topics: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     for partition in fs.list(topics)? {
@@ -570,20 +577,20 @@ mod tests {
     use crate::platform::fs::Simulated;
 
     #[test]
-    fn who_asks_for_room_waits_once_nothing_more_may_go_and_no_longer_than_that() {
+    fn budget_requests_back_off_only_while_nothing_can_be_freed() {
         let (fs, dir) = (Arc::new(Simulated::memory()), Path::new("/data"));
         let partition = dir.join("topics/1-0");
         for dir in [dir, &dir.join("topics"), &partition] {
-            fs.create_dir(dir).expect("made");
+            fs.create_dir(dir).expect("create directory");
         }
         let (clock, interval) = (Clock::manual(Timestamp(0)), Duration::MAX);
         let housekeeper = Housekeeper::new(Arc::clone(&fs) as Arc<dyn Fs>, dir, clock, interval, Some(80 << 10), 0);
         let file = partition.join("0.log");
-        fs.create(&file).and_then(|file| file.allocate(0..76 << 10)).expect("made");
-        housekeeper.pass().expect("kept");
-        assert!(!housekeeper.budget.pause().is_zero(), "the next pass would be in vain, too");
-        fs.remove(&file).expect("removed");
-        housekeeper.pass().expect("kept");
+        fs.create(&file).and_then(|file| file.allocate(0..76 << 10)).expect("allocate file");
+        housekeeper.pass().expect("maintenance pass");
+        assert!(!housekeeper.budget.pause().is_zero(), "expected a backoff after a pass that freed nothing");
+        fs.remove(&file).expect("remove file");
+        housekeeper.pass().expect("maintenance pass");
         assert!(housekeeper.budget.pause().is_zero());
     }
 }

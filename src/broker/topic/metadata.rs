@@ -1,7 +1,7 @@
-//! The file that remembers a broker's topics: which there are, under which ids and settings, and which were deleted.
+//! The `meta` file, which stores the names, IDs and configurations of a broker's topics, and the IDs of deleted topics.
 //!
-//! `meta` is text, one topic a line, rewritten as a whole under another name and then renamed: whoever opens the
-//! directory sees the old list or the new one (F-3).
+//! `meta` is a text file with one topic per line. Each update writes a temporary file and renames it, so a reader sees
+//! either the old list or the new one (F-3).
 //!
 //! Two kinds of empty files go with it. `initialized` shows that `meta` has existed, so that its loss is noticed. A
 //! tombstone, `deleted-<topic id>`, deletes a topic when the disk is too full to rewrite `meta`.
@@ -20,24 +20,25 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::ring::Notify;
 
-/// The file (F-3).
+/// Name of the metadata file (F-3).
 pub(crate) const META: &str = "meta";
 const META_NEW: &str = "meta.new";
 /// The empty file that is created once `meta` is durable.
 pub(crate) const INITIALIZED: &str = "initialized";
-/// The prefix of an empty file that overrules the line of one topic; the topic's id follows.
+/// Name prefix of a tombstone: an empty file that marks a topic as deleted even if `meta` lists it. The topic ID
+/// follows the prefix.
 const TOMBSTONE: &str = "deleted-";
 const FIRST_LINE: &str = "headwater meta "; // F-3: followed by the version
 const VERSION: u32 = 2; // F-18
-/// The settings that version 1 knew; it has no deleted topics.
+/// The previous format version, which is still read. It has fewer settings and no lines for deleted topics.
 const VERSION_1: u32 = 1;
 
-/// The list of a broker's topics, and its file.
+/// The in-memory list of a broker's topics, persisted in the `meta` file.
 #[derive(Debug)]
 pub(crate) struct Meta {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
-    /// Guards the list and the file, also while it is written; nothing else is taken under it.
+    /// Protects the list and the file, and is held during writes. No other lock is taken while it is held.
     list: Mutex<List>,
     has_file: bool,
     version: AtomicU64,
@@ -46,10 +47,10 @@ pub(crate) struct Meta {
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct List {
-    /// What clients of other processes call the whole; none of them has asked where there is none.
+    /// The cluster ID reported to network clients, or `None` until it is first requested.
     cluster: Option<u128>,
     topics: BTreeMap<TopicName, Entry>,
-    /// Topics whose directories may still be there.
+    /// Deleted topics whose directories may still exist.
     deleted: BTreeSet<TopicId>,
     /// Deleted topics that have a tombstone, because the file may still list them.
     tombstones: BTreeSet<TopicId>,
@@ -67,36 +68,36 @@ fn parse_tombstone(name: &str) -> Option<TopicId> {
     u128::from_str_radix(id, 16).ok().map(TopicId)
 }
 
-/// A topic that is listed.
+/// The ID and configuration of a topic in the topic list.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Entry {
     pub(crate) id: TopicId,
     pub(crate) config: Arc<TopicConfig>,
 }
 
-/// What became of a deletion that was begun.
+/// The outcome of a topic deletion.
 #[derive(Debug)]
 pub(crate) enum Deletion {
-    /// The topic is not listed any more, durably.
+    /// The topic was durably removed from the list.
     Done,
-    /// Neither the new list nor the old one is known to be on the disk. It is the next open that finds out; until then
-    /// the topic is to take nothing that could be lost.
+    /// An I/O error left it unknown whether the old or the new list is on disk. The next open of the directory settles
+    /// that. Until then the topic must reject writes, because they could be lost.
     Unknown(Error),
 }
 
-/// Why the list could not be written.
+/// A failure to write the `meta` file.
 #[derive(Debug)]
 pub(crate) struct Unwritten {
     pub(crate) error: Error,
-    /// The file is as it was. Otherwise it is the next open that finds out.
+    /// Whether the file is known to be unchanged. If false, the next open may find either version.
     pub(crate) is_unchanged: bool,
 }
 
 impl Meta {
-    /// Reads the list of a directory.
+    /// Reads the topic list of a data directory.
     ///
     /// # Errors
-    /// [`Error::UnsupportedVersion`], [`Error::NotADataDirectory`] for a list that makes no sense, [`Error::Io`].
+    /// [`Error::NotADataDirectory`] if the file is corrupt, [`Error::UnsupportedVersion`] or [`Error::Io`].
     pub(crate) fn open(fs: Arc<dyn Fs>, dir: PathBuf) -> Result<Self> {
         let path = dir.join(META);
         // Tombstones first: a running broker removes one only after it has rewritten the file.
@@ -131,59 +132,60 @@ impl Meta {
         print(&list)
     }
 
-    /// A number that is another one whenever a topic was made, deleted or altered since.
+    /// Returns a counter that increases whenever a topic is created, deleted or altered.
     pub(crate) fn version(&self) -> u64 {
-        // Acquire: pairs with the Release in `tell`; the list was changed before it.
+        // Acquire: pairs with the Release in `notify_changed`, which runs after the list has changed.
         self.version.load(Ordering::Acquire)
     }
 
-    /// News whenever the [version](Self::version) has changed.
+    /// Returns the notifier that fires whenever the [version](Self::version) changes.
     pub(crate) fn changed(&self) -> &Notify {
         &self.changed
     }
 
-    /// Called when the change can be seen, with no lock held: a waker is a stranger's code.
+    /// Increments the version and wakes the waiters. Call this after the change is visible and with no lock held,
+    /// because wakers run user code.
     pub(crate) fn tell(&self) {
         // Release: pairs with the Acquire in `version`.
         self.version.fetch_add(1, Ordering::Release);
         self.changed.notify_all();
     }
 
-    /// All topics, in the order of their names.
+    /// Returns all topics, sorted by name.
     pub(crate) fn topics(&self) -> Vec<(TopicName, Entry)> {
         self.list.lock().topics.iter().map(|(name, entry)| (name.clone(), entry.clone())).collect()
     }
 
-    /// How many topics people have made: the broker's own do not count.
+    /// Returns the number of topics, excluding internal topics.
     pub(crate) fn count(&self) -> usize {
         self.list.lock().topics.keys().filter(|name| !name.is_internal()).count()
     }
 
-    /// A topic by name.
+    /// Looks up a topic by name.
     pub(crate) fn find(&self, name: &TopicName) -> Option<Entry> {
         self.list.lock().topics.get(name).cloned()
     }
 
-    /// The name of the topic with this id.
+    /// Returns the name of the topic with this ID.
     pub(crate) fn name_of(&self, id: TopicId) -> Option<TopicName> {
         let list = self.list.lock();
         list.topics.iter().find(|(_, entry)| entry.id == id).map(|(name, _)| name.clone())
     }
 
-    /// Whether a topic is one of the broker's own.
+    /// Returns whether the topic with this ID is an internal topic.
     pub(crate) fn is_own(&self, id: TopicId) -> bool {
-        let first = TopicName::new("__").expect("it keeps the grammar of names");
+        let first = TopicName::new("__").expect("`__` is a valid topic name");
         let list = self.list.lock();
         let mut own = list.topics.range(first..).take_while(|(name, _)| name.is_internal());
         own.any(|(_, entry)| entry.id == id)
     }
 
-    /// Lists what other hosts do, of which nothing is here. The file does not say so.
+    /// Replaces the in-memory list with the topics of a remote cluster. Does not write the file.
     pub(crate) fn mirror(&self, topics: BTreeMap<TopicName, Entry>) {
         self.list.lock().topics = topics;
     }
 
-    /// Lists a new topic, durably. Its directories are there.
+    /// Durably adds a new topic to the list. The topic's directories must already exist.
     pub(crate) fn add(&self, name: &TopicName, entry: Entry) -> Result<(), Unwritten> {
         let mut list = self.list.lock();
         list.topics.insert(name.clone(), entry);
@@ -193,15 +195,16 @@ impl Meta {
         Err(Unwritten { is_unchanged, ..unwritten })
     }
 
-    /// What there is of a topic that is not listed is to go, with that of deleted ones.
+    /// Marks the files of an unlisted topic for removal, like those of a deleted topic.
     pub(crate) fn disown(&self, id: TopicId) {
         self.list.lock().deleted.insert(id);
     }
 
-    /// The cluster's id: the same for as long as the directory lasts, noted durably when it is first asked for.
+    /// Returns the cluster ID. The first call generates and persists the ID, which then never changes for this
+    /// directory.
     ///
     /// # Errors
-    /// [`Error::Io`], [`Error::StorageFull`]: there is none yet.
+    /// [`Error::Io`] or [`Error::StorageFull`] if a new ID cannot be persisted.
     pub(crate) fn cluster_id(&self) -> Result<u128> {
         let mut list = self.list.lock();
         if let Some(id) = list.cluster {
@@ -216,11 +219,11 @@ impl Meta {
         Ok(id)
     }
 
-    /// Gives a topic other settings, durably.
+    /// Durably replaces a topic's configuration.
     ///
     /// # Errors
-    /// [`Error::TopicDeleted`]; [`Error::Io`], [`Error::StorageFull`]: it has its old settings, but for the next open,
-    /// which may find the new ones where the last step failed.
+    /// [`Error::TopicDeleted`], [`Error::Io`] or [`Error::StorageFull`]. The old configuration stays in effect, but the
+    /// next open may find the new one if only the last step of the write failed.
     pub(crate) fn change(&self, name: &TopicName, entry: Entry) -> Result<()> {
         let mut list = self.list.lock();
         let is_there = |before: &&mut Entry| before.id == entry.id;
@@ -233,10 +236,10 @@ impl Meta {
         })
     }
 
-    /// Takes a topic off the list, durably, and notes that its directories are to go. Needs no free space.
+    /// Durably removes a topic from the list and marks its directories for removal. Works on a full disk.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::Io`], [`Error::StorageFull`]: the topic is there as it was.
+    /// [`Error::UnknownTopic`], [`Error::Io`] or [`Error::StorageFull`]. The list is unchanged.
     pub(crate) fn delete(&self, name: &TopicName) -> Result<(TopicId, Deletion)> {
         let mut list = self.list.lock();
         let entry = list.topics.remove(name).ok_or_else(|| Error::UnknownTopic { topic: name.to_string() })?;
@@ -250,7 +253,7 @@ impl Meta {
         let new = list.clone();
         list.deleted.remove(&id);
         list.topics.insert(name.clone(), entry);
-        // With the new list perhaps on the disk nothing may be acked on the strength of the old one.
+        // The new list may be on disk. Restore the old list durably before the topic acknowledges any more writes.
         if unwritten.is_unchanged || self.write(&mut list).is_ok() {
             return Err(unwritten.error);
         }
@@ -273,12 +276,12 @@ impl Meta {
         self.dir.join(format!("{TOMBSTONE}{id}"))
     }
 
-    /// Topics that were deleted and may have left something.
+    /// Returns the IDs of deleted topics whose files may still exist.
     pub(crate) fn deleted(&self) -> BTreeSet<TopicId> {
         self.list.lock().deleted.clone()
     }
 
-    /// Nothing of a deleted topic is left. The file says so when it is next written.
+    /// Records that all files of a deleted topic have been removed. The change is persisted with the next write.
     pub(crate) fn forget(&self, id: TopicId) {
         let mut list = self.list.lock();
         list.deleted.remove(&id);
@@ -313,7 +316,8 @@ impl Meta {
     }
 }
 
-/// F-3: first line, one for the cluster if it has an id, one line a topic, one for each that was deleted, last line the CRC-32 of all before it.
+/// Serializes the list (F-3): a version line, the cluster ID if there is one, one line per topic, one line per deleted
+/// topic, and a final line with the CRC-32 of all preceding bytes.
 fn print(list: &List) -> String {
     let mut text = format!("{FIRST_LINE}{VERSION}\n");
     if let Some(id) = list.cluster {
@@ -338,22 +342,22 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<List> {
         path: path.parent().map(PathBuf::from).unwrap_or_default(),
         reason: format!("`{META}` {reason}"),
     };
-    let text = std::str::from_utf8(bytes).map_err(|_| no_meta("is not text"))?;
+    let text = std::str::from_utf8(bytes).map_err(|_| no_meta("is not valid UTF-8 text; restore it from a backup"))?;
     let version = text.lines().next().and_then(|line| line.strip_prefix(FIRST_LINE));
-    let version = version.ok_or_else(|| no_meta("does not begin as it should"))?;
+    let version = version.ok_or_else(|| no_meta("has an invalid first line; restore it from a backup"))?;
     match version.parse::<u32>() {
         Ok(VERSION_1 | VERSION) => {}
         Ok(found) => return Err(Error::UnsupportedVersion { path: path.into(), found, supported: VERSION }),
-        Err(_) => return Err(no_meta("has no version")),
+        Err(_) => return Err(no_meta("has no valid version number; restore it from a backup")),
     }
     let end = text.strip_suffix('\n').and_then(|text| text.rfind('\n')).map_or(0, |end| end + 1);
     let (body, last) = text.split_at(end);
     if last != format!("crc32 {:08x}\n", crc32fast::hash(body.as_bytes())) {
-        return Err(no_meta("is damaged: its checksum does not hold; restore it from a copy"));
+        return Err(no_meta("is corrupt (checksum mismatch); restore it from a backup"));
     }
     let mut list = List::default();
     for line in body.lines().skip(1) {
-        parse_line(line, &mut list).ok_or_else(|| no_meta("names a topic in a way that is not understood"))?;
+        parse_line(line, &mut list).ok_or_else(|| no_meta("contains a topic entry that cannot be parsed"))?;
     }
     Ok(list)
 }
@@ -390,7 +394,7 @@ mod tests {
             let config = Arc::new(TopicConfig { partitions, ..TopicConfig::default() });
             Entry { id: TopicId(id), config }
         };
-        let name = |name| TopicName::new(name).expect("a name");
+        let name = |name| TopicName::new(name).expect("valid name");
         List {
             cluster: Some(9),
             topics: [(name("a"), entry(1, 1)), (name("b.c"), entry(u128::MAX, 12))].into(),
@@ -400,13 +404,13 @@ mod tests {
     }
 
     #[test]
-    fn the_list_is_read_back_as_it_was_written() {
+    fn topic_list_round_trips() {
         let text = print(&sample());
-        assert_eq!(parse(Path::new("d/meta"), text.as_bytes()).expect("as written"), sample());
+        assert_eq!(parse(Path::new("d/meta"), text.as_bytes()).expect("parse"), sample());
     }
 
     #[test]
-    fn no_changed_byte_of_the_list_goes_unnoticed() {
+    fn parse_rejects_any_changed_byte_and_newer_versions() {
         let text = print(&sample());
         for at in 0..text.len() {
             let mut bytes = text.clone().into_bytes();

@@ -1,4 +1,4 @@
-//! All topics of a broker by name: made, opened once, deleted, and made on demand.
+//! The topic registry, which creates, opens and deletes a broker's topics by name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -25,18 +25,19 @@ use crate::ring::Notify;
 pub(crate) struct Registry {
     home: Arc<Home>,
     policy: Policy,
-    /// Guards who is open. Topics are opened, made and deleted under it: one topic is opened once.
+    /// The open topics. This lock is held while a topic is opened, created or deleted, so no topic is opened twice.
     topics: Mutex<Topics>,
-    /// What is being opened now, for those who look and do not wait. Guards only itself.
+    /// The topic that is being opened, readable without waiting for `topics`. The mutex protects only this field.
     opening: Mutex<Option<TopicName>>,
 }
 
-/// Which topics may be made, and how those are that nobody has made.
+/// Limits and defaults for topic creation.
 #[derive(Clone, Debug)]
 pub(crate) struct Policy {
-    /// How many people may make; the broker's own do not count.
+    /// Maximum number of topics, excluding internal topics.
     pub(crate) topics_max: usize,
-    /// What a topic is made with that a producer or consumer asks for and that is not there; `None`: it is not made.
+    /// Configuration for topics that are auto-created when a producer or consumer requests them. `None` disables
+    /// auto-creation.
     pub(crate) on_demand: Option<TopicConfig>,
 }
 
@@ -47,53 +48,54 @@ struct Topics {
 }
 
 impl Registry {
-    /// The topics of a home; what deleted ones have left there is removed.
+    /// Creates the registry and removes any remaining files of deleted topics.
     pub(crate) fn new(home: Arc<Home>, policy: Policy) -> Self {
-        // What cannot be removed now takes room and harms nothing.
+        // Ignore errors: leftover files only waste space.
         let _ = home.remove_deleted();
         Self { home, policy, topics: Mutex::default(), opening: Mutex::default() }
     }
 
-    /// The directory and what goes with it.
+    /// Returns the state shared by the broker's topics.
     pub(crate) fn home(&self) -> &Arc<Home> {
         &self.home
     }
 
-    /// The names of all topics, in order.
+    /// Returns the names of all topics, sorted.
     pub(crate) fn names(&self) -> Vec<TopicName> {
         self.home.meta.topics().into_iter().map(|(name, _)| name).collect()
     }
 
-    /// The same, and which topic has the name now.
+    /// Returns the name and ID of every topic, sorted by name.
     pub(crate) fn names_with_ids(&self) -> Vec<(TopicName, TopicId)> {
         self.home.meta.topics().into_iter().map(|(name, entry)| (name, entry.id)).collect()
     }
 
-    /// The identities of all topics.
+    /// Returns the IDs of all topics.
     pub(crate) fn ids(&self) -> BTreeSet<TopicId> {
         self.home.meta.topics().into_iter().map(|(_, entry)| entry.id).collect()
     }
 
-    /// A number that is another one whenever a topic was made, deleted or altered since.
+    /// Returns a counter that increases whenever a topic is created, deleted or altered.
     pub(crate) fn version(&self) -> u64 {
         self.home.meta.version()
     }
 
-    /// News whenever the [version](Self::version) has changed.
+    /// Returns the notifier that fires whenever the [version](Self::version) changes.
     pub(crate) fn changed(&self) -> &Notify {
         self.home.meta.changed()
     }
 
-    /// Has whoever waits for [news](Self::changed) look up after a while, also if there are none.
+    /// Wakes the waiters on [`changed`](Self::changed) after `time`, even if no topic has changed.
     pub(crate) fn wake_after(self: &Arc<Self>, time: Duration) {
         if self.home.fs.allows_threads() {
             let this: Weak<Self> = Arc::downgrade(self);
-            // Without a thread they look up at the next news.
+            // If the timer thread is unavailable, the waiters wake at the next change instead.
             let _ = self.home.lingerer.submit_at(Deadline::after(time), this);
         }
     }
 
-    /// The topic that is being opened, so that others wait: after a crash that may take a while.
+    /// Returns the topic that is being opened, if any. Opening blocks other registry calls, and can be slow after a
+    /// crash.
     pub(crate) fn opening(&self) -> Option<TopicName> {
         self.opening.lock().clone()
     }
@@ -133,7 +135,7 @@ impl Registry {
         if let Some(replication) = self.home.replication.get() {
             drop(topics);
             match replication.change(0, Change::Create { name: name.clone(), id, config: Arc::clone(&config) }) {
-                // Somebody was faster.
+                // Another caller created the topic first.
                 Err(Error::TopicExists { .. }) if want == Want::OpenOrCreate => {}
                 made => drop(made?),
             }
@@ -145,10 +147,10 @@ impl Registry {
         Ok(topic)
     }
 
-    /// The same for somebody, in whose name the handle acts then.
+    /// Authorizes `caller`, opens or creates a topic, and returns a handle that acts on behalf of `caller`.
     ///
     /// # Errors
-    /// [`Error::Denied`], before it is looked whether the topic is there; and as [`topic`](Self::topic).
+    /// [`Error::Denied`], whether or not the topic exists, and the errors of [`topic`](Self::topic).
     pub(crate) fn topic_for(
         &self,
         caller: &Caller,
@@ -167,17 +169,17 @@ impl Registry {
         Ok(self.topic(name, want, config)?.for_caller(caller))
     }
 
-    /// Makes a topic that is not there. Who calls it tells of it.
+    /// Creates a topic that does not exist yet. The caller must then call `notify_changed` on the metadata store.
     fn make(&self, topics: &mut Topics, name: &TopicName, entry: Entry) -> Result<Topic> {
         let id = entry.id;
-        // First the files, then the list: a topic that is listed is there.
+        // Create the files before updating the list, so that every listed topic exists on disk.
         let unlisted = |error| Unwritten { error, is_unchanged: true };
         let opened = Topic::open(Arc::clone(&self.home), name.clone(), entry.clone(), true).map_err(unlisted);
         let made = opened.and_then(|topic| self.home.meta.add(name, entry).map(|()| topic));
         let topic = made.map_err(|Unwritten { error, is_unchanged }| {
             self.home.meta.disown(id);
             if is_unchanged {
-                // What cannot be removed now is when a topic is deleted, or at the next open.
+                // Files that cannot be removed now are retried at the next topic deletion or the next open.
                 let _ = self.home.remove_left(id);
             }
             error
@@ -186,13 +188,14 @@ impl Registry {
         Ok(topic)
     }
 
-    /// Does what all hosts have decided to do with their topics. Whether it is done: not where another change came first
-    /// that this one did not know of. What was done before is not done again.
+    /// Applies a control command that the cluster has committed. Applying a command twice has no further effect.
+    ///
+    /// Returns `false` if a configuration change lost a race with another change.
     ///
     /// # Errors
-    /// [`Error::TopicExists`], also of another topic with the same id;
-    /// [`Error::UnknownTopic`], [`Error::TopicDeleted`]; and where this host could not do it,
-    /// [`Error::Io`], [`Error::StorageFull`], [`Error::Closed`].
+    /// - [`Error::TopicExists`] if another topic has the name or the ID.
+    /// - [`Error::UnknownTopic`] or [`Error::TopicDeleted`].
+    /// - [`Error::Io`], [`Error::StorageFull`] or [`Error::Closed`] if this node failed to apply the command.
     pub(crate) fn apply(&self, change: &Change) -> Result<bool> {
         let listed = |name| self.home.meta.find(name).map(|entry| entry.id);
         match change {
@@ -232,11 +235,11 @@ impl Registry {
         }
     }
 
-    /// Lists the topics that other hosts have, and none but them. What is known of others is forgotten, and whoever has
-    /// them open is told.
+    /// Replaces the topic list with `listed`, the topics of a remote cluster. Open topics get the listed configuration.
+    /// Open topics that are no longer listed are marked as deleted, and their waiters are woken.
     ///
     /// # Errors
-    /// [`Error::Closed`]; those of [`Topic::alter_from`].
+    /// [`Error::Closed`] and the errors of [`Topic::alter_from`].
     pub(crate) fn mirror(&self, listed: BTreeMap<TopicName, Entry>) -> Result<()> {
         let open: Vec<Topic> = self.topics.lock().open.values().cloned().collect();
         for topic in open {
@@ -262,22 +265,23 @@ impl Registry {
         Ok(())
     }
 
-    /// A partition by its place, opened if need be.
+    /// Returns a partition by topic ID and partition number, opening the topic if necessary.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], and why the topic cannot be opened.
+    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], or any error from opening the topic.
     pub(crate) fn partition(&self, (id, partition): Place) -> Result<Arc<Partition>> {
         let unknown = || Error::UnknownTopic { topic: id.to_string() };
         let name = self.home.meta.name_of(id).ok_or_else(unknown)?;
         let topic = self.topic(&name, Want::Open, &TopicConfig::default())?;
-        // The name may be another's by now.
+        // The topic may have been deleted and recreated under the same name since the lookup.
         if topic.id() == id { topic.partition(partition).cloned() } else { Err(unknown()) }
     }
 
-    /// The topic that a producer or consumer asks for by name, made where it is not there and the policy says so.
+    /// Opens a topic for a producer or consumer, creating it if it is missing and auto-creation is enabled.
     ///
     /// # Errors
-    /// [`Error::InvalidName`], [`Error::UnknownTopic`] without such a policy, and as [`topic_for`](Self::topic_for).
+    /// [`Error::InvalidName`], [`Error::UnknownTopic`] if auto-creation is disabled, and the errors of
+    /// [`topic_for`](Self::topic_for).
     pub(crate) fn topic_on_demand(&self, caller: &Caller, name: &str) -> Result<Topic> {
         let name = TopicName::new_for_users(name)?;
         match &self.policy.on_demand {
@@ -286,16 +290,17 @@ impl Registry {
         }
     }
 
-    /// Which topics may be made, and how.
+    /// Returns the limits and defaults for topic creation.
     pub(crate) fn policy(&self) -> &Policy {
         &self.policy
     }
 
-    /// Deletes a topic: first, durably, from the list, then for everybody who has it open, then its files.
+    /// Deletes a topic: durably removes it from the topic list, then invalidates its handles, then removes its files.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::Closed`]; [`Error::Io`], [`Error::StorageFull`]: it is there as it was, or, if
-    /// not even that could be made sure of, it is closed as if it had been deleted, and the next open says which.
+    /// [`Error::UnknownTopic`] or [`Error::Closed`]. After [`Error::Io`] or [`Error::StorageFull`] the topic is
+    /// normally unchanged. If the state on disk is unknown, the topic behaves as deleted until the next open of the
+    /// directory settles the outcome.
     pub(crate) fn delete(&self, name: &TopicName) -> Result<()> {
         match (self.home.replication.get(), self.home.meta.find(name)) {
             (Some(replication), Some(Entry { id, .. })) => {
@@ -329,7 +334,7 @@ impl Registry {
         }
         match deletion {
             Deletion::Unknown(error) => Err(error),
-            // Not under the lock: it takes as long as there are files. What fails here is tried again.
+            // Remove the files outside the lock, because that can be slow. Failures are retried later.
             Deletion::Done => {
                 let _ = self.home.remove_deleted();
                 Ok(())
@@ -337,13 +342,13 @@ impl Registry {
         }
     }
 
-    /// Has everybody submit what they hold back.
+    /// Makes the producers of all open topics submit their pending batches.
     pub(crate) fn gather(&self) {
         let open: Vec<Topic> = self.topics.lock().open.values().cloned().collect();
         open.iter().for_each(Topic::gather);
     }
 
-    /// Closes every topic that is open, and says what went wrong first, after all were tried.
+    /// Closes every open topic, even if some fail, and returns the first error.
     pub(crate) fn close(&self) -> Result<()> {
         let open: BTreeMap<TopicName, Topic> = {
             let mut topics = self.topics.lock();
@@ -356,7 +361,7 @@ impl Registry {
 }
 
 impl Holder for Registry {
-    /// It holds nothing back.
+    /// Does nothing: the registry has no pending batch and uses the linger timer only for wake-ups.
     fn submit_held(&self) {}
 
     fn submit_due(self: Arc<Self>) {
