@@ -1,7 +1,7 @@
-//! What can go wrong, in words for people: what, where, and the way out.
+//! The crate's error type. Each message says what failed, with the values, and what to do.
 //!
-//! One [`Error`] for the whole crate, cheap to clone, so that everybody who waited for one write hears the same.
-//! This module knows no upper type; upper layers convert into it.
+//! The whole crate uses one [`Error`]. It is cheap to clone, so every caller that waited for a failed write receives
+//! the same error. This module imports nothing from higher layers, which convert their own errors into it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,45 +10,46 @@ use std::time::Duration;
 
 use crate::common::types::{InvalidName, Offset, PartitionId, Timestamp, TopicPartition};
 
-/// The crate's result.
+/// A `Result` whose error type defaults to the crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why something was refused or failed.
+/// The reason why an operation was rejected or failed.
 ///
-/// Match on the variant where the program can act, on the predicates ([`is_full`](Self::is_full),
-/// [`is_retriable`](Self::is_retriable), …) where it only sorts; the text is for people.
+/// Match on a variant to handle a specific failure, or classify the error with a predicate such as
+/// [`is_full`](Self::is_full) or [`is_retriable`](Self::is_retriable). The message is for humans; do not parse it.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A name breaks the grammar.
+    /// A name, such as that of a topic or group, violates the naming rules.
     #[error(transparent)]
     InvalidName(#[from] InvalidName),
-    /// A setting is outside its limits.
-    #[error("{setting} = {value} is refused: {limit}")]
+    /// A setting is unknown, or its value is not allowed.
+    #[error("{setting} = {value} is rejected: {limit}")]
     InvalidConfig {
-        /// The setting, by Kafka's name where Kafka has one.
+        /// The name of the setting. This is Kafka's name if Kafka has such a setting.
         setting: &'static str,
-        /// The value as given.
+        /// The rejected value.
         value: String,
-        /// What is allowed.
+        /// A description of the allowed values.
         limit: String,
     },
-    /// A record or batch is larger than the topic takes.
+    /// A record or batch exceeds the topic's `max.message.bytes`.
     #[error(
-        "a record of {size} bytes is larger than {topic} takes: max.message.bytes is {limit}; split it, or raise the limit with `Topic::alter`"
+        "a record of {size} bytes is too large for {topic}: max.message.bytes is {limit}; split it, or raise the limit with `Topic::alter`"
     )]
     RecordTooLarge {
         /// The topic.
         topic: String,
-        /// Encoded size in bytes.
+        /// The encoded size in bytes.
         size: usize,
         /// The topic's limit in bytes.
         limit: usize,
     },
-    /// A batch was given with nothing in it, or a record with more than the format can say.
+    /// A record or batch is invalid: for example, the batch is empty, or the record exceeds a limit of the batch
+    /// format.
     #[error("{what}")]
     InvalidRecord {
-        /// What is wrong with it.
+        /// A description of the problem.
         what: String,
     },
     /// A record's timestamp is too far from the broker's clock.
@@ -66,237 +67,247 @@ pub enum Error {
         /// The latest timestamp that the topic accepted at that moment.
         latest: Timestamp,
     },
-    /// There is no such topic.
-    #[error("there is no topic {topic:?} here; `open_or_create` would make it")]
+    /// The topic does not exist.
+    #[error("there is no topic {topic:?}; check the name, or create the topic with `open_or_create`")]
     UnknownTopic {
-        /// The name asked for.
+        /// The requested topic name.
         topic: String,
     },
-    /// The topic is there already.
-    #[error("topic {topic:?} exists already; `open` or `open_or_create` takes it as it is")]
+    /// A topic with this name already exists.
+    #[error("topic {topic:?} already exists; use `open` or `open_or_create` to open it")]
     TopicExists {
-        /// The name asked for.
+        /// The requested topic name.
         topic: String,
     },
     /// The topic has no such partition.
-    #[error("topic {topic} has partitions 0 to {last}, not {partition}", last = partitions.saturating_sub(1))]
+    #[error("partition {partition} does not exist: topic {topic} has partitions 0 to {last}", last = partitions.saturating_sub(1))]
     UnknownPartition {
         /// The topic.
         topic: String,
-        /// The partition asked for.
+        /// The requested partition.
         partition: PartitionId,
-        /// How many there are.
+        /// The topic's partition count.
         partitions: u32,
     },
-    /// The consumer does not read that partition.
-    #[error("this consumer does not read {partition}; `positions` says what it reads")]
+    /// The partition is not assigned to this consumer.
+    #[error("{partition} is not assigned to this consumer; `positions` lists the assigned partitions")]
     NotAssigned {
-        /// The partition asked for.
+        /// The requested partition.
         partition: TopicPartition,
     },
-    /// Another broker holds the directory.
-    #[error("{} is in use by another broker{}; one directory has one broker: close that one first", path.display(), holder_words(*holder))]
+    /// Another broker has locked the data directory.
+    #[error("{} is in use by another broker{}; close that broker first, or use another directory", path.display(), holder_words(*holder))]
     Locked {
         /// The directory.
         path: PathBuf,
-        /// The process that holds it, where it could be read.
+        /// The ID of the process that holds the lock, if known.
         holder: Option<u32>,
     },
-    /// The directory is not a broker's.
-    #[error("{} is not a data directory of headwater ({reason}); nothing in it was touched", path.display())]
+    /// The directory is not a Headwater data directory. Its contents were not changed.
+    #[error("{} is not a Headwater data directory ({reason}) and was not changed; check the path, or use an empty directory", path.display())]
     NotADataDirectory {
         /// The directory.
         path: PathBuf,
-        /// What gave it away.
+        /// The reason why the directory was not recognized.
         reason: String,
     },
-    /// The directory is that of a cluster's member, and was to be opened without its cluster.
+    /// The data directory belongs to a cluster node, so a standalone broker cannot open it.
+    #[doc(alias = "ClusterDataDirectory")]
     #[error(
-        "{} belongs to a node of a cluster, and what is written there alone the others would not have: open it with `Broker::builder().cluster(..)`, as `headwater serve --node --cluster` does, or ask a node that runs; its files can be read without a broker (`headwater dump`, `headwater verify`)",
+        "{} belongs to a cluster node, and a standalone broker would not replicate its writes; open it with `Broker::builder().cluster(..)` or `headwater serve --node --cluster`, or connect to a running node; `headwater dump` and `headwater verify` read its files without a broker",
         path.display()
     )]
     MemberDirectory {
         /// The directory.
         path: PathBuf,
     },
-    /// A file was written by a version this one does not know; it was not read.
-    #[error("{} has format version {found}, this release reads up to {supported}; open it with a newer release", path.display())]
+    /// A file has a format version that this release does not support. The file was not read.
+    #[error("{} has format version {found}, but this release reads up to {supported}; open it with a newer release", path.display())]
     UnsupportedVersion {
         /// The file.
         path: PathBuf,
-        /// Its version.
+        /// The file's format version.
         found: u32,
-        /// The newest version known here.
+        /// The newest version that this release supports.
         supported: u32,
     },
-    /// Bytes that were known to be written are not what was written.
+    /// Stored data is corrupt: it failed a checksum or format check.
+    #[doc(alias = "Corrupt")]
     #[error("{0}")]
     Damaged(Arc<Damage>),
-    /// A read of a format that this build cannot decode, such as a compressed batch.
+    /// This build does not support the data or operation, such as a batch whose compression codec is not enabled.
     #[error("{what}")]
     Unsupported {
-        /// What it met and what would help.
+        /// A description of the unsupported feature and of the remedy.
         what: String,
     },
-    /// The disk is full, the broker's floor of free space is reached, or its disk budget is spent and no topic lets go of
-    /// more.
-    #[error("no space left for {}{}; what is there stays readable and sending works again once space is freed", path.display(), shortage_words(*free, *needed, *min_free, *budget))]
+    /// The disk is full, free space has fallen to `min_free_bytes`, or the broker's disk budget is exhausted and no
+    /// topic can delete more data.
+    #[error("no space left for {}{}; existing records remain readable, and sends will succeed once you free space", path.display(), shortage_words(*free, *needed, *min_free, *budget))]
     StorageFull {
-        /// The file that should have grown.
+        /// The file that could not grow.
         path: PathBuf,
-        /// Free bytes on the file system, or in the budget, when it was asked.
+        /// The free bytes on the file system, or in the disk budget, at the time of the check.
         free: u64,
-        /// Bytes that were to be allocated; 0 where only the system knows.
+        /// The number of bytes that were needed, or 0 if the operating system reported the error.
         needed: u64,
-        /// The configured floor.
+        /// The configured `min_free_bytes`.
         min_free: u64,
-        /// The broker's disk budget, where that is what is spent.
+        /// The broker's disk budget in bytes, if the budget was the limit that was reached.
         budget: Option<u64>,
     },
-    /// An operation on a file failed.
+    /// A file operation failed.
     #[error("cannot {what} {}: {source}", path.display())]
     Io {
         /// The operation.
         what: &'static str,
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The error from the operating system.
         source: Arc<io::Error>,
     },
-    /// A write or sync of this partition failed earlier; what the disk holds is not known, so nothing more is taken.
+    /// The partition has failed: an earlier write or fsync returned an error. The state of its files is unknown, so it
+    /// rejects all appends until the broker is reopened. For a stale producer epoch, see
+    /// [`ProducerFenced`](Self::ProducerFenced).
+    #[doc(alias = "PartitionFailed")]
     #[error(
-        "{partition} takes no more records since a write to its disk failed ({source}); what was acked at Synced up to offset {durable_end} is safe and readable; close and open the broker to have the rest verified"
+        "{partition} rejects appends because a disk write or fsync failed ({source}); records before offset {durable_end} are synced and readable; check the disk, then reopen the broker to recover the rest"
     )]
     Fenced {
         /// The partition.
         partition: TopicPartition,
-        /// End of what is known to be on the disk (exclusive).
+        /// The flushed offset: all records before it are known to be on disk.
         durable_end: Offset,
-        /// The first failure.
+        /// The first I/O error.
         source: Arc<io::Error>,
     },
-    /// The offset is not in the log.
-    #[error("offset {offset} of {partition} is not in the log, which holds {first} to {end} (exclusive)")]
+    /// The offset is before the start or after the end of the log.
+    #[error(
+        "offset {offset} of {partition} is out of range: the log holds {first} to {end} (exclusive); use an offset in that range"
+    )]
     OffsetOutOfRange {
         /// The partition.
         partition: TopicPartition,
-        /// The offset asked for.
+        /// The requested offset.
         offset: Offset,
-        /// The first offset there is.
+        /// The log start offset.
         first: Offset,
-        /// The offset after the last (exclusive).
+        /// The offset after the last record.
         end: Offset,
     },
-    /// The group is a queue's, or has members that a queue cannot read beside.
+    /// The group cannot be shared: a queue is using it, or a queue was opened on a group that has consumers.
     #[error(
-        "group {group:?} is read for already; a queue and consumers, or two queues, cannot share it: close the one first, or choose another name"
+        "group {group:?} is already in use, and a queue needs exclusive use of its group; close the other reader or choose another name"
     )]
     GroupInUse {
         /// The group.
         group: String,
     },
-    /// One node of a cluster looks after it, and this is another.
+    /// The request must go to the cluster's coordinator, which is the leader of the metadata shard, and this node is
+    /// not the coordinator.
     #[error(
-        "another node of the cluster looks after {what}: ask there (`cluster().status()` says who leads shard 0), or again when this one has taken over"
+        "this node is not the coordinator for {what}; retry on the leader of shard 0, which `cluster().status()` shows, or retry here after this node becomes the leader"
     )]
     NotCoordinator {
-        /// What was asked for.
+        /// The state that the request needed, such as the groups or the transactions.
         what: String,
     },
-    /// A consumer without a group has nowhere to commit to.
+    /// The consumer has no group, so it cannot commit offsets.
     #[error(
-        "this consumer has no group to commit for; make it with `broker.consumer(group, start)`, or keep its positions yourself"
+        "cannot commit offsets because this consumer has no group; create it with `broker.consumer(group, start)`, or store its positions yourself"
     )]
     NoGroup,
-    /// A memory topic or queue has no room, and its policy or the deadline says not to wait.
-    #[error(
-        "the ring of {topic} is full, and its oldest value is still to be read: reading on, or a larger capacity, lets senders go on"
-    )]
+    /// A memory topic or queue is full, and the call could not wait or timed out.
+    #[error("the ring buffer of {topic} is full; retry after its consumers catch up, or increase its capacity")]
     TopicFull {
         /// The topic or queue.
         topic: String,
     },
     /// A memory topic or queue was closed.
-    #[error("the ring of {topic} is closed and takes no more values")]
+    #[error("the ring buffer of {topic} is closed and accepts no more values")]
     TopicClosed {
         /// The topic or queue.
         topic: String,
     },
-    /// A memory topic or queue that was made for a single producer has one.
+    /// A single-producer memory topic or queue already has a producer.
     #[error(
-        "{topic} was made for a single producer, which is alive; drop that first, or create it without `single_producer`"
+        "{topic} allows a single producer and already has one; drop that producer first, or create the topic without `single_producer`"
     )]
     ProducerInUse {
         /// The topic or queue.
         topic: String,
     },
-    /// A memory topic of that name is there, with another type.
-    #[error("{topic} is a {is}, not a {asked}; open it as it was created, or choose another name")]
+    /// A memory topic or queue with this name exists, but has a different type.
+    #[error("{topic} is a {is}, not a {asked}; open it with the type that it was created with, or choose another name")]
     WrongType {
         /// The topic.
         topic: String,
-        /// What it is, with its type of value.
+        /// The actual kind and value type.
         is: String,
-        /// What it was asked for as.
+        /// The requested kind and value type.
         asked: String,
     },
-    /// A reader of a memory topic missed values; the next one is there.
+    /// A consumer of a memory topic lagged, and values were dropped before it read them. The next read continues after
+    /// the gap.
     #[error("{missed} values were dropped before this group read them")]
     Lagged {
-        /// How many, exactly.
+        /// The exact number of missed values.
         missed: u64,
     },
     /// The topic was deleted.
-    #[error("topic {topic} was deleted; its records are gone, and a topic made anew under that name is another one")]
+    #[error(
+        "topic {topic} was deleted with all its records; if it has been recreated, open it again to get a new handle"
+    )]
     TopicDeleted {
         /// The topic.
         topic: String,
     },
-    /// The broker has as many topics as it may have.
+    /// The broker has reached its limit on the number of topics.
     #[error(
-        "the broker may have {limit} topics and has them, so {topic:?} was not made; delete one, or raise the limit"
+        "cannot create topic {topic:?}: the broker has reached its limit of {limit} topics; delete a topic, or raise the limit"
     )]
     TooManyTopics {
-        /// The topic that was to be made.
+        /// The topic that could not be created.
         topic: String,
-        /// How many topics there may be.
+        /// The maximum number of topics.
         limit: usize,
     },
-    /// No consumer has committed for that group, and none reads for it.
-    #[error("there is no group {group:?}: nobody reads for it, and nothing is committed")]
+    /// The group does not exist: it has no members and no committed offsets.
+    #[error("there is no group {group:?}: no members or committed offsets were found; check the name")]
     UnknownGroup {
         /// The group.
         group: String,
     },
-    /// What was asked for is possible only while nobody reads for the group.
-    #[error("group {group:?} has {members} live members; close them first")]
+    /// The operation requires a group without active members.
+    #[error("group {group:?} has {members} active members; close them first")]
     GroupNotEmpty {
         /// The group.
         group: String,
-        /// How many read for it.
+        /// The number of active members.
         members: usize,
     },
-    /// The consumer wants the group to be run otherwise than its members do.
-    #[error("group {group:?} cannot be joined like that: {reason}")]
+    /// The consumer's settings conflict with those of the group's current members.
+    #[error("cannot join group {group:?} with these settings: {reason}")]
     InconsistentGroup {
         /// The group.
         group: String,
-        /// What differs, and what would fit.
+        /// A description of the conflict and of how to resolve it.
         reason: String,
     },
-    /// The consumer was taken out of its group: it had not polled for too long, or another took its static name.
+    /// The consumer was removed from its group, because it did not poll in time or another consumer joined with its
+    /// group instance ID.
     #[error("the consumer is no longer a member of group {group:?}: {reason}")]
     Evicted {
         /// The group.
         group: String,
-        /// Why, and the way out.
+        /// The cause of the eviction, and the remedy.
         reason: &'static str,
-        /// Whether the consumer joins anew when it polls next.
+        /// Whether the consumer rejoins the group on its next poll.
         may_rejoin: bool,
     },
-    /// The partition is no longer this member's; nothing was committed.
+    /// The partition is no longer assigned to this member, so its offset was not committed.
     #[error(
-        "{partition} is no longer this consumer's in group {group:?}: who reads it next goes on from the committed offset; nothing was committed for it"
+        "cannot commit {partition}: group {group:?} has revoked it from this consumer; its next owner resumes from the last committed offset"
     )]
     Revoked {
         /// The group.
@@ -304,197 +315,201 @@ pub enum Error {
         /// The partition.
         partition: TopicPartition,
     },
-    /// A commit of what was not read.
+    /// The offset to commit is beyond the consumer's position.
     #[error(
-        "offset {offset} of {partition} cannot be committed: this consumer has come to {position}; seek there first if that is meant"
+        "cannot commit offset {offset} of {partition}: this consumer's position is only {position}; to skip records, seek to that offset first"
     )]
     CommitAhead {
         /// The partition.
         partition: TopicPartition,
-        /// The offset that was to be committed.
+        /// The offset that could not be committed.
         offset: Offset,
         /// The consumer's position.
         position: Offset,
     },
-    /// The log does not end where the sender expected it to; nothing was appended.
+    /// A conditional append failed because the log end offset was not the expected one. Nothing was appended.
     #[error(
-        "{partition} ends at offset {end}, not at {expected}; nothing was appended: read on from {expected}, then decide anew"
+        "{partition} ends at offset {end}, not at {expected}; nothing was appended: read the new records from {expected}, then retry if the write still applies"
     )]
     UnexpectedOffset {
         /// The partition.
         partition: TopicPartition,
-        /// What was expected.
+        /// The log end offset that the sender expected.
         expected: Offset,
-        /// Where the log ends.
+        /// The actual log end offset.
         end: Offset,
     },
-    /// A batch does not follow the producer's last one; nothing was appended.
+    /// A batch's sequence number does not follow that of the producer's previous batch. Nothing was appended.
     #[error(
-        "producer {producer_id} sent sequence {found} to {partition}, which expects {expected}; nothing was appended: a batch before it was lost, so it must be sent first"
+        "producer {producer_id} sent sequence {found} to {partition}, which expects {expected}; nothing was appended: resend the missing earlier batch first"
     )]
     OutOfOrderSequence {
         /// The partition.
         partition: TopicPartition,
-        /// The producer.
+        /// The producer ID.
         producer_id: i64,
-        /// The sequence that would follow.
+        /// The expected sequence number.
         expected: u64,
-        /// The sequence that came.
+        /// The received sequence number.
         found: u64,
     },
-    /// Another has taken the producer's place; nothing was appended.
+    /// The producer was fenced by a newer instance with a higher epoch. Nothing was appended.
     #[error(
-        "producer {producer_id} with epoch {epoch} was replaced by one with epoch {current}; nothing was appended: end it, its successor is at work"
+        "producer {producer_id} with epoch {epoch} was fenced by a newer instance with epoch {current}; nothing was appended: close this producer"
     )]
     ProducerFenced {
-        /// The producer.
+        /// The producer ID.
         producer_id: i64,
-        /// Its epoch.
+        /// The stale epoch of this producer.
         epoch: i16,
-        /// The epoch of its successor.
+        /// The producer's current epoch.
         current: i16,
     },
-    /// A batch is part of a transaction that is not open in the partition; nothing was appended.
+    /// A transactional batch was sent to a partition in which its producer has no open transaction. Nothing was
+    /// appended.
     #[error(
-        "producer {producer_id} has no transaction open in {partition}: it has ended, perhaps since its time was up; nothing was appended: begin another, and send its records again"
+        "producer {producer_id} has no open transaction in {partition}, perhaps because it timed out; nothing was appended: begin a new transaction and resend the records"
     )]
     NoTransaction {
         /// The partition.
         partition: TopicPartition,
-        /// The producer.
+        /// The producer ID.
         producer_id: i64,
     },
-    /// A job was given back too late: its time was up, and it was or will be given to another.
+    /// The visibility timeout of a queue delivery has expired, so the job has been or will be redelivered.
     #[error(
-        "the time for offset {offset} of {partition} in queue {queue:?} is up; it is delivered again, so nothing was noted: extend in time, or choose a longer visibility timeout"
+        "the visibility timeout for offset {offset} of {partition} in queue {queue:?} has expired; the call had no effect and the job will be redelivered: extend the delivery in time, or choose a longer visibility timeout"
     )]
     DeliveryExpired {
         /// The queue.
         queue: String,
         /// The partition.
         partition: TopicPartition,
-        /// The job.
+        /// The offset of the job's record.
         offset: Offset,
     },
-    /// Whoever asked may not do that. Whether there is such a thing is not said.
+    /// The principal is not authorized for the operation. The error does not reveal whether the resource exists.
     #[error(
-        "{principal} has no permission for {operation} on {resource}; whoever runs the broker can give it, with an ACL or \
-         by `super_users`"
+        "{principal} has no permission for {operation} on {resource}; ask the broker's operator to add an ACL, or to \
+         list the principal in `super_users`"
     )]
     Denied {
-        /// Who asked.
+        /// The principal that made the request.
         principal: String,
-        /// What they wanted to do, by Kafka's name.
+        /// Kafka's name for the denied operation.
         operation: &'static str,
-        /// What with.
+        /// The resource on which the operation was denied.
         resource: String,
     },
-    /// A quota is used up for a while.
+    /// The caller has exceeded its quota and is throttled for a while.
     #[error(
-        "{who} has used up its quota of {per_second} {what} a second; try again in {retry_after:?}, or let the producer wait"
+        "{who} has exceeded its quota of {per_second} {what} per second; retry in {retry_after:?}, or let the producer wait with `OnThrottle::Wait`"
     )]
     Throttled {
-        /// Whose quota it is.
+        /// The entity to which the quota applies.
         who: String,
-        /// What there was too much of.
+        /// The quantity that the quota limits.
         what: &'static str,
-        /// How much may pass in a second.
+        /// The allowed rate per second.
         per_second: u64,
-        /// How long nothing more may pass.
+        /// The remaining throttle time.
         retry_after: Duration,
     },
-    /// A quota is 0: nothing ever passes.
-    #[error("{who} has a quota of no {what}; whoever runs the broker can raise it with `Broker::quotas`")]
+    /// The caller's quota is zero, so the request can never succeed under that quota.
+    #[doc(alias = "ZeroQuota")]
+    #[error("{who} has a quota of 0 {what}; the broker's operator can raise it with `Broker::quotas`")]
     NoQuota {
-        /// Whose quota it is.
+        /// The entity to which the quota applies.
         who: String,
-        /// What there may be none of.
+        /// The quantity that the quota limits.
         what: &'static str,
     },
-    /// A port could not be opened.
-    #[error("cannot listen on {address}: {source}; port 0 is any that is free")]
+    /// A listener could not be opened.
+    #[error("cannot listen on {address}: {source}; check the address, or use port 0 to pick a free port")]
     Listen {
-        /// Where.
+        /// The address to listen on.
         address: String,
-        /// What the system said.
+        /// The error from the operating system.
         source: Arc<io::Error>,
     },
-    /// A value could not be made into bytes, or bytes not into a value.
+    /// A codec could not encode or decode a value.
     #[error("{what}: {reason}")]
     Codec {
-        /// What was to be encoded or decoded: the type, and the record where there is one.
+        /// A description of the failed operation, with the value's type and the record, if there is one.
         what: String,
-        /// What the codec said.
+        /// The codec's error message.
         reason: String,
     },
     /// The broker, producer or consumer was closed.
     #[error("{what} is closed")]
     Closed {
-        /// What is closed.
+        /// The component that is closed.
         what: &'static str,
     },
-    /// This node has not heard from most others for so long that nobody knows what the cluster allows by now: so it allows
-    /// nothing, but to the program itself and to super users.
+    /// This node has had no contact with a quorum for longer than `max_auth_staleness`, so its ACLs may be stale. It
+    /// rejects all requests except those of the embedding application and of super users.
+    #[doc(alias = "QuorumLost")]
     #[error(
-        "this node has not heard from most of its cluster for too long to know what is allowed; it goes on when they are there: `cluster().status()` says who is missing"
+        "cannot authorize the request: this node has had no contact with a quorum for longer than `max_auth_staleness`; retry once a quorum is reachable; `cluster().status()` lists the unreachable nodes"
     )]
     OutOfTouch,
     /// This node was removed from its cluster, or has left it.
     #[error(
-        "this node is no member of its cluster any more, and nobody ever is again under the same id: remove its data directory, and it can join as a new one"
+        "this node is no longer a member of its cluster, and its node ID cannot be reused; remove its data directory and join with a new ID"
     )]
     NotAMember,
-    /// Only a cluster can do that, and this broker is in none.
+    /// The operation requires a cluster, and this broker is standalone.
     #[error(
-        "{what} needs a cluster, and this broker is in none: open it with `Broker::builder().cluster(..)` or `Broker::connect`; {way_out}"
+        "{what} needs a cluster, and this broker is standalone: open it with `Broker::builder().cluster(..)` or `Broker::connect`; {way_out}"
     )]
     NoCluster {
-        /// What was asked for.
+        /// The requested operation.
         what: &'static str,
-        /// What can be done with one host.
+        /// The alternative that works on a single machine.
         way_out: &'static str,
     },
     /// The topic was not created for atomic batches.
+    #[doc(alias = "AtomicBatchesDisabled")]
     #[error(
-        "topic {topic} takes no atomic batches, since its partitions are spread over shards; create one with `atomic_batches()` (atomic.batches=true)"
+        "topic {topic} does not accept atomic batches because its partitions are spread over shards; create a topic with `atomic_batches()` (atomic.batches=true)"
     )]
     NotAtomic {
         /// The topic.
         topic: String,
     },
-    /// The time given ran out.
-    #[error("{what} did not end within {after:?}; {way_out}")]
+    /// The operation timed out.
+    #[error("{what} did not complete within {after:?}; {way_out}")]
     Timeout {
-        /// What was waited for.
+        /// The operation that timed out.
         what: &'static str,
-        /// The time that was given.
+        /// The timeout that expired.
         after: Duration,
-        /// What holds now and what can be done.
+        /// A description of the resulting state, and the remedy.
         way_out: &'static str,
     },
-    /// A user's code that was called here panicked; nothing was changed.
+    /// Code that ran during a send, such as a custom partitioner, panicked. The record was not sent.
     #[error("{what} panicked; the record was not sent")]
     Panicked {
-        /// Whose code.
+        /// The component that panicked.
         what: &'static str,
     },
 }
 
-/// A place in a log where bytes that were known to be written are not what was written.
+/// A corrupt range of a partition's log: stored bytes that fail their checksum or format check.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{} of {partition} is damaged at byte {position} ({reason}): offsets {from} to {to} (exclusive) cannot be read; restore the file, or open the broker with OnDamage::Skip to go on without them", path.display())]
+#[error("{} of {partition} is corrupt at byte {position} ({reason}): offsets {from} to {to} (exclusive) cannot be read; restore the file, or open the broker with OnCorruption::Skip to skip them", path.display())]
 pub struct Damage {
     /// The partition.
     pub partition: TopicPartition,
     /// The file.
     pub path: PathBuf,
-    /// Where in the file the damage begins, in bytes.
+    /// The byte position in the file at which the corruption begins.
     pub position: u64,
     /// The first offset that cannot be read.
     pub from: Offset,
-    /// The first offset after the damage (exclusive).
+    /// The first offset after the corrupt range.
     pub to: Offset,
-    /// What was wrong with the bytes.
+    /// A description of the check that failed.
     pub reason: &'static str,
 }
 
@@ -503,7 +518,7 @@ fn holder_words(holder: Option<u32>) -> String {
 }
 
 impl Error {
-    /// Wraps what the system said about `path`. A full disk is always [`Error::StorageFull`].
+    /// Wraps an I/O error from the operation `what` on `path`. A full disk always becomes [`Error::StorageFull`].
     pub(crate) fn io(what: &'static str, path: impl AsRef<Path>, source: io::Error) -> Self {
         if is_full(&source) {
             return Self::StorageFull {
@@ -517,7 +532,7 @@ impl Error {
         Self::Io { what, path: path.as_ref().to_path_buf(), source: Arc::new(source) }
     }
 
-    /// The same call may succeed later without anything being mended by hand.
+    /// Returns whether the failed call may succeed if it is retried later, without manual intervention.
     pub fn is_retriable(&self) -> bool {
         matches!(self, Self::StorageFull { .. } | Self::Timeout { .. } | Self::GroupInUse { .. } | Self::Locked { .. })
             || matches!(self, Self::TopicFull { .. } | Self::ProducerInUse { .. } | Self::Lagged { .. })
@@ -529,27 +544,27 @@ impl Error {
             || matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::Interrupted || is_too_many_files(source))
     }
 
-    /// The disk, the space the broker may use of it, or a memory topic is full.
+    /// Returns whether the disk, the broker's disk budget or a memory topic is full.
     pub fn is_full(&self) -> bool {
         matches!(self, Self::StorageFull { .. } | Self::TopicFull { .. })
     }
 
-    /// The thing was closed; nothing more will come of it.
+    /// Returns whether the call failed because the broker, client or memory topic is closed. Later calls will fail too.
     pub fn is_closed(&self) -> bool {
         matches!(self, Self::Closed { .. } | Self::TopicClosed { .. })
     }
 
-    /// Stored bytes are not what was written.
+    /// Returns whether the call failed because stored data is corrupt.
     pub fn is_damaged(&self) -> bool {
         matches!(self, Self::Damaged(_))
     }
 
-    /// The partition was fenced after a failed write or sync.
+    /// Returns whether the partition rejects appends because an earlier write or fsync failed.
     pub fn is_fenced(&self) -> bool {
         matches!(self, Self::Fenced { .. })
     }
 
-    /// The caller's input is outside a limit; sending it again will not help.
+    /// Returns whether the caller's input was invalid, so that retrying the same call will not help.
     pub fn is_invalid_input(&self) -> bool {
         matches!(
             self,
@@ -570,7 +585,7 @@ impl Error {
         )
     }
 
-    /// One lowercase word for logs and scripts, stable between releases.
+    /// Returns a `snake_case` name of the error's variant, for logs and scripts. The names are stable between releases.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::InvalidName(_) => "invalid_name",
@@ -632,8 +647,8 @@ impl Error {
 fn shortage_words(free: u64, needed: u64, min_free: u64, budget: Option<u64>) -> String {
     if let Some(budget) = budget {
         return format!(
-            ": of the broker's disk budget of {budget} bytes {free} are left, {needed} more are needed; retention for a \
-             topic, a larger budget, or deleting a topic makes room"
+            ": the broker's disk budget of {budget} bytes has {free} left, and {needed} more are needed; set retention on \
+             a topic, delete a topic, or raise the budget"
         );
     }
     if needed == 0 {
@@ -642,12 +657,12 @@ fn shortage_words(free: u64, needed: u64, min_free: u64, budget: Option<u64>) ->
     format!(": {free} bytes are free, {needed} more are needed above min_free_bytes = {min_free}")
 }
 
-/// Whether the system had no room, on the disk or in a quota.
+/// Returns whether an I/O error means that the disk is full or a file system quota is exceeded.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// EMFILE and ENFILE: the process or the system has no file descriptor left at this moment.
+/// Returns whether an I/O error is `EMFILE` or `ENFILE`: the process or the system is out of file descriptors.
 pub(crate) fn is_too_many_files(error: &io::Error) -> bool {
     const ENFILE: i32 = 23;
     const EMFILE: i32 = 24;
@@ -659,7 +674,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_stays_small_enough_to_be_returned_by_value() {
+    fn error_fits_in_128_bytes() {
         assert!(size_of::<Error>() <= 128, "Error has grown to {} bytes", size_of::<Error>());
     }
 }
