@@ -1,7 +1,7 @@
-//! What makes values out of a record's bytes, and bytes out of values.
+//! Codecs, which convert between typed values and the bytes of a record.
 //!
-//! A [`Codec`] is what a [typed topic](crate::TypedTopic) is made with. Built in are [`Bytes`] and [`Utf8`], and behind
-//! features `Json` and `Postcard` for everything that serde knows.
+//! A [typed topic](crate::TypedTopic) is created with a [`Codec`]. [`Bytes`] and [`Utf8`] are always available. `Json`
+//! and `Postcard` support any serde type, and each needs a Cargo feature.
 //!
 //! ```
 //! use headwater::codec::{Codec, CodecError};
@@ -28,29 +28,31 @@
 //!
 //! # Features
 //!
-//! - `json`: `codec::Json`, values as JSON text. Brings `serde` and `serde_json`.
-//! - `postcard`: `codec::Postcard`, values as [postcard](https://docs.rs/postcard) bytes: smaller than JSON and quicker
-//!   to read, but without names: a type that gains or loses a field no longer reads what was written before. Brings
-//!   `serde` and `postcard`.
+//! - `json`: `codec::Json` encodes values as JSON text. Depends on `serde` and `serde_json`.
+//! - `postcard`: `codec::Postcard` encodes values with [postcard](https://docs.rs/postcard), which is smaller and
+//!   faster to decode than JSON. It stores no field names, so a type that gains or loses a field cannot decode older
+//!   records. Depends on `serde` and `postcard`.
 
 use std::fmt;
 use std::sync::Arc;
 
-/// Makes bytes out of values of one type, and values out of bytes.
+/// A serializer and deserializer for record values of type `T`.
 ///
-/// What was encoded must decode to the same value, in this release of a program and in those to come: the bytes stay
-/// in the log. Threads share a codec.
+/// Encoded bytes stay in the log, so they must decode to the same value in future releases of the application too. A
+/// codec is shared between threads.
 pub trait Codec<T>: Send + Sync {
-    /// Appends the value's bytes to `into`, and leaves alone what is there. After an error it may have appended some.
+    /// Appends the encoded value to `into`, without changing its existing contents. After an error, `into` may end with
+    /// a partial encoding.
     ///
     /// # Errors
-    /// A value that the format cannot say. It is not sent then.
+    /// Fails if the format cannot represent the value. The record is then not sent.
     fn encode(&self, value: &T, into: &mut Vec<u8>) -> Result<(), CodecError>;
 
-    /// The value that all of `bytes` are.
+    /// Decodes one value from the whole of `bytes`.
     ///
     /// # Errors
-    /// Bytes that are no such value, also if they go on behind it: they come from a log that others may write to.
+    /// Fails if `bytes` is not a valid encoding or has trailing bytes. Treat the input as untrusted, because other
+    /// producers may write to the topic.
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError>;
 }
 
@@ -64,12 +66,12 @@ impl<T, C: Codec<T> + ?Sized> Codec<T> for Arc<C> {
     }
 }
 
-/// Why a codec could not do its work, in words.
+/// An error message from a codec that failed to encode or decode a value.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CodecError(String);
 
 impl CodecError {
-    /// An error with this reason, such as what the format's own library said.
+    /// Creates an error with this message, such as the error of the underlying serialization library.
     pub fn new(reason: impl fmt::Display) -> Self {
         Self(reason.to_string())
     }
@@ -83,7 +85,7 @@ impl fmt::Display for CodecError {
 
 impl std::error::Error for CodecError {}
 
-/// Bytes as they are.
+/// A codec that passes bytes through unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Bytes;
 
@@ -98,7 +100,7 @@ impl Codec<Vec<u8>> for Bytes {
     }
 }
 
-/// Text in UTF-8. Bytes that are not are refused, with the place of the first that is wrong.
+/// A codec for UTF-8 strings. Decoding invalid UTF-8 fails with the index of the first invalid byte.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Utf8;
 
@@ -113,10 +115,10 @@ impl Codec<String> for Utf8 {
     }
 }
 
-/// Values as JSON, compact, one a record.
+/// A codec that stores each value as one compact JSON document.
 ///
-/// JSON has no NaN and no infinity: serde_json writes `null` in their place, which does not come back as a number. Map
-/// keys must be text or numbers; others are refused when they are encoded.
+/// JSON has no NaN or infinity: serde_json writes them as `null`, which does not decode as a number. Map keys must be
+/// strings or numbers, and encoding fails for other keys.
 ///
 /// ```
 /// use headwater::codec::{Codec, Json};
@@ -142,10 +144,10 @@ impl<T: serde::Serialize + serde::de::DeserializeOwned> Codec<T> for Json {
     }
 }
 
-/// Values as postcard writes them: no names, no types, varints.
+/// A codec for the postcard format, which uses varints and stores no field names or types.
 ///
-/// The bytes do not say what they are, so that only a few mistakes are noticed: bytes that end too early or go on
-/// behind the value, and values that a type cannot have.
+/// The format is not self-describing, so decoding detects only truncated input, trailing bytes, and values that are
+/// invalid for the type.
 ///
 /// ```
 /// use headwater::codec::{Codec, Postcard};
@@ -181,13 +183,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encoding_appends_and_decoding_takes_all_of_it() {
+    fn encode_appends_and_decode_consumes_all_bytes() {
         let mut bytes = b"before ".to_vec();
         Utf8.encode(&"text".to_owned(), &mut bytes).expect("text");
         Bytes.encode(&vec![0xff], &mut bytes).expect("bytes");
         assert_eq!(bytes, b"before text\xff");
         assert_eq!(Bytes.decode(&bytes), Ok(bytes.clone()));
-        let refusal = Utf8.decode(&bytes).expect_err("0xff is nowhere in UTF-8");
+        let refusal = Utf8.decode(&bytes).expect_err("0xff is invalid in UTF-8");
         assert_eq!(refusal.to_string(), "invalid utf-8 sequence of 1 bytes from index 11");
         let shared: Arc<dyn Codec<String>> = Arc::new(Utf8);
         assert_eq!(shared.decode(b"text"), Ok("text".to_owned()));
@@ -195,7 +197,7 @@ mod tests {
 
     #[cfg(feature = "json")]
     #[test]
-    fn json_refuses_what_it_cannot_say_and_what_is_behind_the_value() {
+    fn json_rejects_unrepresentable_values_and_trailing_bytes() {
         let mut bytes = b"before ".to_vec();
         let by_pair = std::collections::BTreeMap::from([((1, 2), 3)]);
         assert_eq!(Json.encode(&by_pair, &mut bytes).expect_err("no such key").to_string(), "key must be a string");
@@ -208,7 +210,7 @@ mod tests {
 
     #[cfg(feature = "postcard")]
     #[test]
-    fn postcard_gives_back_what_it_was_given_and_refuses_the_rest() {
+    fn postcard_round_trips_and_rejects_invalid_input() {
         let value = (7_u64, "text".to_owned(), Some(vec![1.5_f64, f64::INFINITY]));
         let mut bytes = Vec::new();
         Postcard.encode(&value, &mut bytes).expect("a value");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// What a partition has done since it was opened, and where it stands.
+/// A partition's counters since it was opened, and its current size and offsets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
@@ -13,57 +13,58 @@ pub struct PartitionMetrics {
     pub records_appended: u64,
     /// Bytes of batches appended.
     pub bytes_appended: u64,
-    /// Bytes of batches that consumers, queues and Kafka's clients have read. Who reads one again counts again.
+    /// Bytes of batches read by consumers, queues and Kafka clients. A batch counts each time that it is read.
     pub bytes_read: u64,
-    /// Appends that were refused: disk full, fenced, closed.
+    /// Appends that were rejected because the disk was full, the partition had failed, or the broker was closed.
     pub appends_refused: u64,
-    /// Offsets that consumers of this process passed over because they were damaged. A consumer that reads them
-    /// again counts them again.
+    /// Offsets that consumers in this process skipped because of corruption. An offset counts each time that it is
+    /// skipped.
     pub offsets_skipped: u64,
-    /// Segments there are.
+    /// The current number of segments.
     pub segments: u64,
-    /// What they take on the disk. One that was there when the topic was opened counts as full until retention by
-    /// bytes, or the disk budget, has looked at it.
+    /// The disk space that the segments use. A segment that existed when the topic was opened counts as full until
+    /// size-based retention or the disk budget has measured it.
     pub bytes_on_disk: u64,
-    /// Segments let go by retention, the disk budget, or because records before an offset were deleted.
+    /// Segments deleted by retention, by the disk budget, or by a request to delete the records before an offset.
     pub segments_deleted: u64,
-    /// What they took on the disk.
+    /// The disk space that the deleted segments used.
     pub bytes_deleted: u64,
-    /// By how many milliseconds the oldest segment's latest timestamp lay ahead of the clock when retention by age last
-    /// looked, or 0. See [`Retention`](crate::Retention) for how such a segment ages.
+    /// The number of milliseconds by which the oldest segment's latest timestamp was ahead of the clock at the last
+    /// time-based retention check, or 0. See [`Retention`](crate::Retention) for how such a segment ages.
     pub oldest_ahead_ms: u64,
     /// The first offset of the log.
     pub log_start: u64,
-    /// The offset behind the last record.
+    /// The log end offset: the offset after the last record.
     pub log_end: u64,
-    /// The offset behind the last record that is on the disk.
+    /// The flushed offset: the offset after the last fsynced record.
     pub durable_end: u64,
 }
 
-/// What a port for Kafka's clients has counted since it was opened.
+/// The counters of a Kafka listener since it was opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct PortMetrics {
-    /// Connections now.
+    /// The number of currently open connections.
     pub connections: usize,
-    /// Connections that were let in.
+    /// Connections that were accepted.
     pub accepted: u64,
-    /// Connections that were one too many.
+    /// Connections that were rejected because a connection limit was reached.
     pub refused: u64,
-    /// Requests that were understood as far as their header.
+    /// Requests whose header was parsed successfully.
     pub requests: u64,
-    /// Connections closed since what came over them was no request that is served here.
+    /// Connections closed because the client sent a malformed or unsupported request.
     pub malformed: u64,
-    /// Connections closed since the client took too long to send a request or to read an answer.
+    /// Connections closed because the client timed out while sending a request or reading a response.
     pub late: u64,
-    /// Connections closed since the client did not prove who it is, or not again in time.
+    /// Connections closed because the client failed to authenticate, or to reauthenticate in time.
     pub denied: u64,
-    /// Connections closed since answering a request panicked: a defect of this crate. The others go on.
+    /// Connections closed because a request handler panicked, which is a bug in Headwater. Other connections are
+    /// unaffected.
     pub panics: u64,
 }
 
-/// Times are seconds in JSON.
+/// Serializes an optional duration as fractional seconds, the unit of all durations in JSON output.
 #[cfg(feature = "json")]
 pub(crate) fn seconds<S: serde::Serializer>(
     time: &(impl Into<Option<Duration>> + Copy),

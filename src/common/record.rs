@@ -1,12 +1,12 @@
-//! One record: what a producer hands in ([`Record`]), what a consumer is lent ([`RecordView`]), and what comes back
-//! when it is refused ([`SendError`] at the door, [`TicketError`] later).
+//! Record types: [`Record`] for producers and [`RecordView`] for consumers. A rejected record is returned in a
+//! [`SendError`] on submission, or in a `DeliveryError` if the send fails later.
 
 use std::fmt;
 
 use crate::common::error::Error;
 use crate::common::types::{Offset, PartitionId, Timestamp};
 
-/// A named value beside a record's payload. Order and duplicates are kept; a value may be null.
+/// A record header: a name and an optional value. Headers keep their order, and names may repeat.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Header<'a> {
     /// The name; may repeat within a record.
@@ -15,7 +15,7 @@ pub struct Header<'a> {
     pub value: Option<&'a [u8]>,
 }
 
-/// A record on its way in: borrowed bytes, which `send` encodes before it returns.
+/// A record to send. It borrows its bytes, which `send` encodes before it returns.
 ///
 /// ```
 /// use headwater::Record;
@@ -34,23 +34,23 @@ pub struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
-    /// A record with this value, without a key, stamped with the time of sending.
+    /// Creates a record with this value and no key. Its timestamp defaults to the time of sending.
     pub fn new<V: AsRef<[u8]> + ?Sized>(value: &'a V) -> Self {
         Self { key: None, value: Some(value.as_ref()), headers: Vec::new(), timestamp: None, partition: None }
     }
 
-    /// A record that says that nothing holds for `key` any longer: its value is null.
+    /// Creates a tombstone: a record with a null value, which deletes `key` in a compacted topic.
     pub fn tombstone<K: AsRef<[u8]> + ?Sized>(key: &'a K) -> Self {
         Self { key: Some(key.as_ref()), value: None, headers: Vec::new(), timestamp: None, partition: None }
     }
 
-    /// Sets the key. Records of one key go to one partition and stay in order.
+    /// Sets the key. Records with the same key go to the same partition and stay in order.
     pub fn key<K: AsRef<[u8]> + ?Sized>(mut self, key: &'a K) -> Self {
         self.key = Some(key.as_ref());
         self
     }
 
-    /// Adds a header behind those already there.
+    /// Appends a header to the record's headers.
     pub fn header<V: AsRef<[u8]> + ?Sized>(mut self, name: &'a str, value: &'a V) -> Self {
         self.headers.push(Header { name, value: Some(value.as_ref()) });
         self
@@ -62,43 +62,43 @@ impl<'a> Record<'a> {
         self
     }
 
-    /// Sends the record to this partition, whatever the partitioner would say.
+    /// Sends the record to this partition, bypassing the partitioner.
     pub fn partition(mut self, partition: PartitionId) -> Self {
         self.partition = Some(partition);
         self
     }
 
-    /// The key, if there is one.
+    /// Returns the record's key, if it has one.
     pub fn key_bytes(&self) -> Option<&'a [u8]> {
         self.key
     }
 
-    /// The value; `None` for a tombstone.
+    /// Returns the record's value, or `None` for a tombstone.
     pub fn value_bytes(&self) -> Option<&'a [u8]> {
         self.value
     }
 
-    /// The headers in their order.
+    /// Returns the record's headers in order.
     pub fn headers(&self) -> &[Header<'a>] {
         &self.headers
     }
 }
 
-/// A record that owns its bytes: what comes back when a record that was already on its way is refused.
+/// A record that owns its bytes. A send that fails after submission returns its record in this form.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct OwnedRecord {
-    /// The key, if there was one.
+    /// The record's key, if it has one.
     pub key: Option<Vec<u8>>,
     /// The value; `None` for a tombstone.
     pub value: Option<Vec<u8>>,
-    /// The headers in their order.
+    /// The record's headers in order, as name-value pairs.
     pub headers: Vec<(String, Option<Vec<u8>>)>,
-    /// The timestamp it would have had.
+    /// The record's timestamp.
     pub timestamp: Timestamp,
 }
 
 impl OwnedRecord {
-    /// The record to be sent again.
+    /// Borrows this record as a [`Record`], so that it can be sent again.
     pub fn as_record(&self) -> Record<'_> {
         Record {
             key: self.key.as_deref(),
@@ -126,7 +126,7 @@ impl fmt::Debug for OwnedRecord {
     }
 }
 
-/// Bytes as a person wants to see them in a message: the first few, as text where they are text.
+/// A `Debug` wrapper that prints the first 64 bytes of a slice as an escaped byte string.
 struct Shown<'a>(&'a [u8]);
 
 impl fmt::Debug for Shown<'_> {
@@ -138,16 +138,17 @@ impl fmt::Debug for Shown<'_> {
     }
 }
 
-/// A record in a consumer's hand: slices of the log itself, nothing copied.
+/// A zero-copy view of a consumed record. Its key, value and headers borrow from the log.
 ///
-/// It lives as long as the batch it was polled in; [`to_owned_record`](Self::to_owned_record) takes it further.
+/// The view lives as long as the polled batch. Use [`to_owned_record`](Self::to_owned_record) to keep the record
+/// longer.
 #[derive(Clone, Copy, Debug)]
 pub struct RecordView<'a> {
     pub(crate) offset: Offset,
     pub(crate) timestamp: Timestamp,
     pub(crate) key: Option<&'a [u8]>,
     pub(crate) value: Option<&'a [u8]>,
-    /// The headers as they lie in the batch: count and bytes, decoded when asked for. Checked when the batch was.
+    /// The encoded headers, which are decoded on demand. They were validated together with the batch.
     pub(crate) headers: RawHeaders<'a>,
 }
 
@@ -159,41 +160,42 @@ pub(crate) struct RawHeaders<'a> {
 }
 
 impl<'a> RecordView<'a> {
-    /// The place in the partition's log.
+    /// Returns the record's offset in its partition.
     pub fn offset(&self) -> Offset {
         self.offset
     }
 
-    /// When the record was created, as its producer said.
+    /// Returns the creation time that the producer gave the record.
     pub fn timestamp(&self) -> Timestamp {
         self.timestamp
     }
 
-    /// The key, if there is one.
+    /// Returns the record's key, if it has one.
     pub fn key(&self) -> Option<&'a [u8]> {
         self.key
     }
 
-    /// The value; empty for a tombstone: ask [`is_tombstone`](Self::is_tombstone) where that matters.
+    /// Returns the record's value. A tombstone has an empty value; use [`is_tombstone`](Self::is_tombstone) to
+    /// distinguish the two.
     pub fn value(&self) -> &'a [u8] {
         self.value.unwrap_or_default()
     }
 
-    /// Whether the value is null.
+    /// Returns whether the record's value is null.
     pub fn is_tombstone(&self) -> bool {
         self.value.is_none()
     }
 }
 
-/// A record that was refused at the door, and why.
+/// A send that was rejected on submission, with the record and the reason.
 ///
-/// Converts into [`Error`] with `?` where the record is not wanted back. It borrows what the record borrowed, so in a
-/// function that returns `Box<dyn std::error::Error>` write `.map_err(Error::from)?`.
+/// `?` converts this into an [`Error`] and drops the record. This error borrows the record's bytes, so in a function
+/// that returns `Box<dyn std::error::Error>`, write `.map_err(Error::from)?`.
 #[derive(Clone, Debug)]
 pub struct SendError<'a> {
     /// The record, unchanged.
     pub record: Record<'a>,
-    /// Why it was refused.
+    /// The reason why the record was rejected.
     pub error: Box<Error>,
 }
 
@@ -202,7 +204,7 @@ impl<'a> SendError<'a> {
         Self { record, error: Box::new(error) }
     }
 
-    /// The record, to be sent elsewhere or again.
+    /// Returns the rejected record, so that it can be sent again.
     pub fn into_inner(self) -> Record<'a> {
         self.record
     }
@@ -215,7 +217,7 @@ impl fmt::Display for SendError<'_> {
 }
 
 impl std::error::Error for SendError<'_> {
-    /// What is behind the reason; the reason itself is what this says.
+    /// Returns the source of the inner error, because `Display` already prints the inner error itself.
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         self.error.source()
     }
@@ -227,15 +229,15 @@ impl From<SendError<'_>> for Error {
     }
 }
 
-/// A record that was taken by `send_nowait` and refused later, and why.
+/// A send that `send_nowait` accepted and that failed later, with the record and the reason.
 ///
-/// Converts into [`Error`] with `?` where the record is not wanted back.
+/// `?` converts this into an [`Error`] and drops the record.
 #[derive(Clone, Debug)]
 pub struct TicketError {
-    /// The record, out of the batch that was refused. `None` when it may be in the log all the same:
-    /// it was appended, and what failed is the sync.
+    /// The record, decoded from the rejected batch. `None` if the record may be in the log despite the error, because
+    /// the append succeeded and only the fsync failed.
     pub record: Option<Box<OwnedRecord>>,
-    /// Why it was refused.
+    /// The reason why the send failed.
     pub error: Box<Error>,
 }
 
@@ -246,7 +248,7 @@ impl fmt::Display for TicketError {
 }
 
 impl std::error::Error for TicketError {
-    /// What is behind the reason; the reason itself is what this says.
+    /// Returns the source of the inner error, because `Display` already prints the inner error itself.
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         self.error.source()
     }
@@ -263,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refused_record_comes_back_and_question_mark_keeps_the_reason() {
+    fn send_error_returns_record_and_converts_to_error() {
         let refused = SendError::new(Record::new(b"x"), Error::Closed { what: "the broker" });
         assert_eq!(refused.clone().into_inner().value_bytes(), Some(&b"x"[..]));
         assert!(Error::from(refused).is_closed());

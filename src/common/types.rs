@@ -1,12 +1,12 @@
-//! The words of a log as types: names, numbers and times that cannot be mistaken for one another.
+//! Basic types of a log: topic names and IDs, partitions, offsets, timestamps and leader epochs.
 
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The name of a topic: 1 to 249 characters of `[A-Za-z0-9._-]`, neither `.` nor `..`.
 ///
-/// Kafka's grammar, so that a name that is good here is good there. Parsed once, at the door;
-/// everything behind it takes a `TopicName` and does not look again.
+/// These are Kafka's rules, so a valid name is also valid in Kafka. A name is validated once, on construction, and code
+/// that takes a `TopicName` does not check it again.
 ///
 /// ```
 /// use headwater::TopicName;
@@ -18,51 +18,52 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 pub struct TopicName(std::sync::Arc<str>);
 
 impl TopicName {
-    /// The longest name, in bytes.
+    /// The maximum length of a topic name, in bytes.
     pub const LEN_MAX: usize = 249;
 
     /// Parses a name.
     ///
     /// # Errors
-    /// [`InvalidName`] says which rule the name breaks.
+    /// [`InvalidName`] says which rule the name violates.
     pub fn new(name: &str) -> Result<Self, InvalidName> {
         check_name("topic name", name)?;
         Ok(Self(name.into()))
     }
 
-    /// The same for a name that comes from a program: those that begin with `__` are the broker's own.
+    /// Parses a topic name supplied by the application. Also rejects the prefix `__`, which is reserved for internal
+    /// topics.
     pub(crate) fn new_for_users(name: &str) -> Result<Self, InvalidName> {
         if is_internal(name) {
-            let reason = "names that begin with `__` are the broker's own";
+            let reason = "names that begin with `__` are reserved for the broker's internal topics";
             return Err(InvalidName { what: "topic name", name: name.chars().take(300).collect(), reason });
         }
         Self::new(name)
     }
 
-    /// The name as it was given.
+    /// Returns the topic name as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Whether the broker keeps something of its own there, such as committed offsets: the name begins with `__`.
+    /// Returns whether the name begins with `__`, which marks an internal topic, such as the one for committed offsets.
     pub fn is_internal(&self) -> bool {
         is_internal(&self.0)
     }
 }
 
-/// As [`TopicName::is_internal`], of any text.
+/// Returns whether `topic` begins with `__`, the prefix of internal topics.
 pub(crate) fn is_internal(topic: &str) -> bool {
     topic.starts_with("__")
 }
 
-/// The one grammar for names of topics and of consumer groups.
+/// Validates a topic or consumer group name. `what` is the kind of name, for the error message.
 pub(crate) fn check_name(what: &'static str, name: &str) -> Result<(), InvalidName> {
     let refuse = |reason| Err(InvalidName { what, name: name.chars().take(300).collect(), reason });
     if name.is_empty() {
         return refuse("it is empty");
     }
     if name == "." || name == ".." {
-        return refuse("`.` and `..` are not names");
+        return refuse("`.` and `..` are not allowed as names");
     }
     if name.len() > TopicName::LEN_MAX {
         return refuse("it is longer than 249 bytes");
@@ -73,15 +74,15 @@ pub(crate) fn check_name(what: &'static str, name: &str) -> Result<(), InvalidNa
     Ok(())
 }
 
-/// A name that breaks the grammar.
+/// An error for a name, such as that of a topic or group, that violates the naming rules.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{what} {name:?} is refused: {reason}")]
+#[error("{what} {name:?} is rejected: {reason}")]
 pub struct InvalidName {
-    /// What was to be named.
+    /// The kind of name, such as "topic name".
     pub what: &'static str,
-    /// The name as given, shortened where it is very long.
+    /// The rejected name, truncated to 300 characters.
     pub name: String,
-    /// The rule that it breaks.
+    /// The rule that the name violates.
     pub reason: &'static str,
 }
 
@@ -104,17 +105,17 @@ impl serde::Serialize for TopicName {
     }
 }
 
-/// The identity of a topic: given once, never again, not even to a topic created later under the same name.
+/// The unique ID of a topic. It is never reused, even by a later topic with the same name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
 pub struct TopicId(pub u128);
 
 impl TopicId {
-    /// All are zero where a topic takes atomic batches, and only there (F-3).
+    /// The mask of the ID bits that are all zero if and only if the topic accepts atomic batches (F-3).
     pub(crate) const SHARD_BITS: u128 = (1 << 32) - 1;
 
-    /// Whether a cluster has all its partitions in the first shard. The id says so, since that must be known without the
-    /// list of topics, which may be behind, or have let go of it.
+    /// Returns whether a cluster places all of the topic's partitions in the metadata shard. The ID encodes this
+    /// because a node's topic list may be stale, or may no longer contain the topic.
     pub(crate) fn is_in_first_shard(self) -> bool {
         self.0 & Self::SHARD_BITS == 0
     }
@@ -132,16 +133,16 @@ impl fmt::Debug for TopicId {
     }
 }
 
-/// The number of a partition within its topic, from 0.
+/// The zero-based index of a partition within its topic.
 pub type PartitionId = u32;
 
-/// A partition of a topic, as it is named to people: `orders-3`.
+/// A topic name and a partition index, displayed as `orders-3`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 pub struct TopicPartition {
     /// The topic.
     pub topic: TopicName,
-    /// The partition's number within it.
+    /// The partition's index within the topic.
     pub partition: PartitionId,
 }
 
@@ -151,18 +152,18 @@ impl fmt::Display for TopicPartition {
     }
 }
 
-/// The place of a record in its partition's log, counted from 0 and never reused.
+/// The position of a record in its partition's log. Offsets start at 0 and are never reused.
 ///
-/// A plain number, as in Kafka: people store it in their own tables and compute with it.
+/// An offset is a plain integer, as in Kafka, so that applications can store it and do arithmetic on it.
 pub type Offset = u64;
 
-/// Milliseconds since 1970-01-01 UTC, as Kafka keeps time.
+/// A time in milliseconds since 1970-01-01 UTC, as in Kafka.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 #[cfg_attr(any(feature = "json", feature = "network"), derive(serde::Serialize, serde::Deserialize))]
 pub struct Timestamp(pub i64);
 
 impl Timestamp {
-    /// The timestamp as a point in the system's time; `None` where the platform cannot say it.
+    /// Converts the timestamp to a [`SystemTime`]. Returns `None` if the platform cannot represent it.
     pub fn to_system_time(self) -> Option<SystemTime> {
         let distance = Duration::from_millis(self.0.unsigned_abs());
         if self.0 >= 0 { UNIX_EPOCH.checked_add(distance) } else { UNIX_EPOCH.checked_sub(distance) }
@@ -179,7 +180,7 @@ impl From<SystemTime> for Timestamp {
     }
 }
 
-/// Counts the terms of a partition's leaders. Always 0 until there is a cluster.
+/// A number that increases when a partition's leader changes. It is always 0 on a standalone broker.
 pub type LeaderEpoch = i32;
 
 #[cfg(test)]
@@ -187,19 +188,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_outside_the_grammar_is_refused_with_the_rule_it_breaks() {
+    fn invalid_name_error_states_the_violated_rule() {
         let long = "x".repeat(250);
         for (name, rule) in
-            [("", "empty"), (".", "not names"), ("..", "not names"), ("a/b", "ASCII"), ("é", "ASCII"), (&long, "249")]
+            [("", "empty"), (".", "as names"), ("..", "as names"), ("a/b", "ASCII"), ("é", "ASCII"), (&long, "249")]
         {
             let refusal = TopicName::new(name).expect_err(name).to_string();
-            assert!(refusal.contains(rule), "{name:?} was refused with {refusal:?}");
+            assert!(refusal.contains(rule), "{name:?} was rejected with {refusal:?}");
         }
         assert!(TopicName::new(&"x".repeat(249)).is_ok());
     }
 
     #[test]
-    fn a_timestamp_survives_the_way_through_system_time_on_both_sides_of_1970() {
+    fn timestamp_round_trips_through_system_time_around_1970() {
         for ms in [-86_400_000, -1, 0, 1, 1_700_000_000_123] {
             let time = Timestamp(ms).to_system_time().expect("within the platform's range");
             assert_eq!(Timestamp::from(time), Timestamp(ms));

@@ -1,28 +1,31 @@
 //! Options of producers and consumers.
 
-/// What a producer does that has used up its [quota](crate::Quota).
+/// The behaviour of a producer that has exceeded its [quota](crate::Quota).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum OnThrottle {
-    /// It waits in the call that sends, [`send_nowait`](crate::Producer::send_nowait) too.
+    /// The sending call blocks until the throttle time has passed. This includes
+    /// [`send_nowait`](crate::Producer::send_nowait).
     #[default]
     Wait,
-    /// The record comes back with [`Throttled`](crate::Error::Throttled), which says when to try again. For tasks.
+    /// The send is rejected with [`Throttled`](crate::Error::Throttled), which says when to retry, and the record is
+    /// returned. Use this in async tasks, which must not block.
+    #[doc(alias = "Reject")]
     Refuse,
 }
 
-/// When a send counts as done.
+/// The durability that a record must reach before its send is acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Hash)]
 #[non_exhaustive]
 #[doc(alias = "acks")]
 pub enum Acks {
-    /// The record is in the page cache: it survives the death of the process, not of the machine.
+    /// The record is in the page cache. It survives a process crash, but not a power loss or an OS crash.
     Appended,
-    /// The record is on the disk: it survives a power cut. Syncs are shared by all who wait (group commit).
+    /// The record is fsynced to disk and survives a power loss. Concurrent sends share one fsync (group commit).
     #[default]
     Synced,
-    /// The record is on the disks of most nodes that vote on its partition: it survives the loss of any minority of
-    /// them. A cluster does that for every send; whoever counts on it says so here, and is refused with
-    /// [`Error::NoCluster`] by a broker that is in none. In a cluster of one node, that node is the majority.
+    /// The record is on disk on a majority of its partition's voters, so it survives the loss of any minority. A
+    /// cluster gives this guarantee for every send. Choose this level to require it: a standalone broker then returns
+    /// [`Error::NoCluster`]. In a one-node cluster, that node is the majority.
     ///
     /// ```
     /// use headwater::{Acks, Broker, Error};
@@ -36,24 +39,26 @@ pub enum Acks {
     Replicated,
 }
 
-/// Where a consumer begins that has no position of its own yet. There is no default: both ends surprise somebody.
+/// The position at which a consumer starts in a partition for which it has no offset yet. There is no default, because
+/// either end of the log is the wrong choice for some applications.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 #[doc(alias = "auto.offset.reset")]
 pub enum Start {
-    /// At the first record the log still holds.
+    /// Start at the oldest record that is still in the log.
     Earliest,
-    /// Behind the last record: only what comes from now on, and all of that, also in topics and partitions that a
-    /// consumer finds later.
+    /// Start after the last record. The consumer receives every record appended from now on, including those in topics
+    /// and partitions that it discovers later.
     Latest,
-    /// At this offset in every partition.
+    /// Start at this offset in every partition.
     Offset(crate::common::types::Offset),
-    /// At the first record whose timestamp is this or later; behind the last where there is none.
+    /// Start at the first record with this timestamp or a later one, or at the end of the log if there is no such
+    /// record.
     Timestamp(crate::common::types::Timestamp),
 }
 
-/// How the partitions of a group's topics are shared out among its members. All members of a group name the same one.
+/// The strategy for assigning partitions to the members of a group. All members of a group must use the same assignor.
 ///
 /// ```
 /// use headwater::Assignor;
@@ -65,29 +70,31 @@ pub enum Start {
 #[non_exhaustive]
 #[doc(alias = "partition.assignment.strategy")]
 pub enum Assignor {
-    /// Each topic for itself: its partitions in order, cut into one run per member, the first members' longer by one.
-    /// Topics with as many partitions are shared out alike, so equal keys of both meet in one member.
+    /// Splits each topic's partitions into one contiguous range per member. If they do not divide evenly, the first
+    /// members get one more. Topics with equal partition counts are assigned alike, so one member receives a given key
+    /// from all of them.
     Range,
-    /// All partitions of all topics, dealt out one by one.
+    /// Assigns the partitions of all topics to the members in turn.
     RoundRobin,
-    /// As even as the subscriptions allow, and then with as few partitions as possible in new hands. Every member gives
-    /// up all it has before the new generation begins, and gets most of it back.
+    /// Balances the assignment as evenly as the subscriptions allow, while moving as few partitions as possible. The
+    /// rebalance is eager: every member revokes all its partitions first, and then gets most of them back.
     Sticky,
-    /// Shares out as [`Sticky`](Self::Sticky) does, but only what goes into other hands is given up; all else is read on
-    /// meanwhile.
+    /// Assigns as [`Sticky`](Self::Sticky) does, but members revoke only the partitions that move. They keep consuming
+    /// the others during the rebalance.
     #[default]
     CooperativeSticky,
 }
 
 impl Assignor {
-    /// Whether every member gives up all it has whenever the partitions are shared out anew, before anybody gets any.
+    /// Returns whether rebalances are eager: every member revokes all its partitions before any partition is
+    /// reassigned.
     pub const fn is_eager(self) -> bool {
         !matches!(self, Self::CooperativeSticky)
     }
 }
 
 impl std::fmt::Display for Assignor {
-    /// Kafka's name.
+    /// Writes Kafka's name for the assignor.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Range => "range",
@@ -98,13 +105,14 @@ impl std::fmt::Display for Assignor {
     }
 }
 
-/// How far consumers may read.
+/// The point in the log up to which consumers may read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum Visibility {
-    /// Everything appended. A power cut may take back the last records that were read before they were synced.
+    /// Consumers see every appended record, even before it is fsynced, so a power loss can remove records that were
+    /// already read. This is unrelated to Kafka's `read_committed`. Prefer the name `Visibility::APPENDED`.
     #[default]
     Committed,
-    /// Only what is on the disk: what was read once is never taken back.
+    /// Consumers see only records that are fsynced, so a power loss never removes a record that was read.
     Durable,
 }

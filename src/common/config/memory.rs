@@ -1,17 +1,17 @@
 //! Options of in-memory topics.
 
-/// What a memory topic does with a value for which there is no room.
+/// The behaviour of a send to a full memory topic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum OnFull {
-    /// The sender waits until the slowest group has read on. The default: nothing is lost. A thread that is itself that
-    /// reader waits for ever; there, `try_send` and `send_timeout` are for it.
+    /// The sender blocks until the slowest group frees a slot (backpressure), so no value is lost. This is the default.
+    /// A thread that is also that group's only consumer would deadlock, and should use `try_send` or `send_timeout`.
     #[default]
     Block,
-    /// The value comes back to its sender.
+    /// The send fails and returns the value to the sender.
     Reject,
-    /// The oldest values go, up to a sixteenth of the ring at a time: groups that have not read them miss them, hear how
-    /// many they missed, and go on.
+    /// The oldest values are dropped, up to a sixteenth of the ring buffer at a time. A group that had not read them
+    /// receives the number of missed values, and then continues after the gap.
     DropOldest,
 }
 
@@ -19,35 +19,38 @@ pub enum OnFull {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum Keep {
-    /// Until its place is needed. The default, and much the faster: a value is dropped by the thread that overwrites
-    /// it, and late consumers can begin with what is still there.
+    /// A value is kept until its slot is reused, and is dropped by the thread that overwrites it. Late consumers can
+    /// start with the values that remain. This is the default, and much the faster option.
     #[default]
     UntilOverwritten,
-    /// Until every group has read it: for values whose drop matters, such as a lock or a large buffer.
+    /// A value is dropped once every group has read it. Use this if a prompt drop matters, as for a lock or a large
+    /// buffer.
     UntilConsumed,
 }
 
-/// What a thread does while it waits for a memory topic. Tasks always sleep.
+/// The way in which a thread waits for a memory topic. Async tasks ignore this setting and never spin.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum WaitStrategy {
-    /// Asks on, and keeps its core. For threads that have a core of their own; with more waiting threads than cores
-    /// it brings everything to a crawl.
+    /// Spins without yielding the core. Use this only for threads that have a dedicated core: with more waiting threads
+    /// than cores, throughput collapses.
     BusySpin,
-    /// Asks on, for about 4 µs without giving its core away, then giving it away in between.
+    /// Spins for about 4 µs, and then yields to the scheduler between checks.
     Yield,
-    /// Asks on for up to about 50 µs, which is what waking it would take, then sleeps. The default.
+    /// Spins for up to about 50 µs, which is the cost of a wake-up, and then parks the thread. This is the default.
     #[default]
     Park,
 }
 
-/// How a memory topic with several producers lies in memory.
+/// The memory layout of the slots of a multi-producer memory topic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum Layout {
-    /// Values side by side, what tells that they are there apart from them. The default, and the faster in bulk.
+    /// Values are contiguous, and the stamps that mark them as published are stored separately. This is the default,
+    /// and is faster for batches.
     #[default]
     Dense,
-    /// Each value with what tells that it is there beside it, in one cache line: the faster for a value alone.
+    /// Each value is stored next to the stamp that marks it as published, in one cache line. This is faster for single
+    /// values.
     Stamped,
 }

@@ -1,4 +1,4 @@
-//! Every setting in one place: Kafka's name where Kafka has one, its default, its limits, and how it is said in text.
+//! Configuration types, with each setting's default, limits, text form and Kafka name, if it has one.
 
 mod topic;
 mod memory;
@@ -12,30 +12,31 @@ pub use topic::{
     SEGMENT_BYTES_MIN, TopicConfig,
 };
 
-/// What to do about a topic that is there, or is not.
+/// Whether a call creates a topic, opens an existing topic, or does either.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Want {
-    /// Only a new one.
+    /// Create the topic, and fail if it exists.
     Create,
-    /// Only one that is there.
+    /// Open the topic, and fail if it does not exist.
     Open,
-    /// Either.
+    /// Open the topic, creating it first if necessary.
     OpenOrCreate,
 }
-/// Memory for the keys that one compaction looks at together unless a broker says otherwise, in bytes.
+/// The default size in bytes of the key map that one compaction pass uses.
 #[doc(alias = "log.cleaner.dedupe.buffer.size")]
 pub const COMPACTION_MEMORY_DEFAULT: usize = 128 << 20;
 
-/// What to do when stored bytes are not what was written. The node of a cluster does not ask: it passes over nothing, and
-/// repairs from the others.
+/// The behaviour of a standalone broker that finds corrupt data. A cluster node ignores this setting: it never skips
+/// records, and repairs its log from other replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum OnDamage {
-    /// Stop there with [`Error::Damaged`], which names file, position and offsets.
+    /// Fail with [`Error::Damaged`], which gives the file, the byte position and the affected offsets.
+    #[doc(alias = "Reject")]
     #[default]
     Refuse,
-    /// Go on at the next batch that is whole; what was passed over is counted and reported.
+    /// Continue at the next intact batch. The skipped offsets are counted and reported.
     Skip,
-    /// As `Skip`, after a copy of the file was put aside in `quarantine/` for a person to look at.
+    /// Copy the corrupt file to `quarantine/` for later inspection, and then continue at the next intact batch.
     Quarantine,
 }

@@ -5,37 +5,40 @@ use std::time::Duration;
 use crate::common::error::{Error, Result};
 use crate::common::types::{TopicId, TopicName};
 
-/// What holds for one topic: decided when it is created, kept with it, and [altered](crate::Topic::alter) later.
+/// The settings of a durable topic. They are set at creation, persisted with the topic, and can be
+/// [altered](crate::Topic::alter) later.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct TopicConfig {
-    /// How many partitions. 1 to 10,000; default 1. Can be made more later, never fewer.
+    /// The number of partitions. 1 to 10,000; default 1. It can be increased later, but not decreased.
     #[doc(alias = "num.partitions")]
     pub partitions: u32,
     /// Size of a segment file in bytes. 64 KiB to 1 GiB; default 64 MiB. Files are rounded up to a multiple of 4 KiB,
     /// and a batch that does not fit gets a larger segment of its own.
     #[doc(alias = "segment.bytes")]
     pub segment_bytes: u64,
-    /// The largest record batch in bytes, as encoded: a record may be that large less about 100 bytes.
-    /// 1 KiB to 256 MiB less 64 bytes, whatever the size of segments; default 1 MiB.
+    /// The maximum encoded size of a record batch, in bytes. The largest record is about 100 bytes smaller. 1 KiB to
+    /// 256 MiB minus 64 bytes, independent of the segment size; default 1 MiB.
     #[doc(alias = "max.message.bytes")]
     pub max_message_bytes: u32,
-    /// Sync when this many records are not yet on the disk, whatever their acks. Default: never by count.
+    /// The number of unsynced records that triggers an fsync, regardless of their `acks`. Default: no limit.
     #[doc(alias = "flush.messages")]
     pub flush_messages: Option<u64>,
-    /// Sync when something has not been on the disk for this long, whatever its acks. Default: 5 s.
+    /// The time after which unsynced records are fsynced, regardless of their `acks`. Default: 5 s.
     #[doc(alias = "flush.ms")]
     pub flush_interval: Option<Duration>,
-    /// What is let go, and when. Default: nothing.
+    /// The limits beyond which old records are deleted. Default: records are kept forever.
     pub retention: Retention,
-    /// Whether old records of a key are let go. Default: [`CleanupPolicy::Delete`], they are not.
+    /// Whether the topic uses retention, compaction or both. Default: [`CleanupPolicy::Delete`], which does not
+    /// compact.
     #[doc(alias = "cleanup.policy")]
     pub cleanup_policy: CleanupPolicy,
-    /// Begin a new segment once the last one's first record is this old: only whole, sealed segments are let go or
-    /// compacted. Default: 7 days.
+    /// The age of the active segment's first record at which the segment is rolled. Only whole, sealed segments are
+    /// deleted or compacted. Default: 7 days.
     #[doc(alias = "segment.ms")]
     pub segment_age: Duration,
-    /// Compact once this many percent of the sealed bytes were never compacted. 0 to 100; default 50.
+    /// The percentage of a partition's sealed bytes that must be uncompacted before compaction runs. 0 to 100; default
+    /// 50.
     #[doc(alias = "min.cleanable.dirty.ratio")]
     pub min_dirty_percent: u8,
     /// Records younger than this are not compacted. Default: 0.
@@ -56,14 +59,16 @@ pub struct TopicConfig {
     /// Kafka's older setting for both timestamp limits. It applies to each of the two that is not set. Default: no limit.
     #[doc(alias = "message.timestamp.difference.max.ms")]
     pub timestamp_difference_max: Option<Duration>,
-    /// How long a tombstone outlives its first compaction, so that a reader that comes by more often than that sees
-    /// every deletion. Default: 24 hours.
+    /// The time for which a tombstone is kept after its first compaction. A consumer that catches up at least this
+    /// often sees every deletion. Default: 24 hours.
     #[doc(alias = "delete.retention.ms")]
     pub delete_retention: Duration,
-    /// Who gives way first when the broker's disk budget is spent: the topic with the lower number. Default: 0.
+    /// The topic's priority when the broker's disk budget is exhausted. Data is deleted first from the topics with the
+    /// lowest number. Default: 0.
     pub disk_priority: u8,
-    /// Whether it takes atomic batches. A cluster then has all its partitions in the first shard, beside the groups'
-    /// offsets: on every node, and led by one. Fixed when the topic is created. Default: no.
+    /// Whether the topic accepts atomic batches. A cluster places all partitions of such a topic in the metadata shard,
+    /// with the groups' offsets, so they are replicated to every node and share one leader. This cannot be changed
+    /// after creation. Default: `false`.
     #[doc(alias = "atomic.batches")]
     pub atomic_batches: bool,
 }
@@ -73,7 +78,7 @@ pub struct TopicConfig {
 /// than the age, or once they are consumed and space is short.
 ///
 /// The broker's housekeeping applies the limits [periodically](crate::BrokerBuilder::housekeeping_interval) to every
-/// topic, whether or not the program has opened it. Records that are not yet durable are not deleted. A reader of deleted
+/// topic, whether or not the application has opened it. Records that are not yet durable are not deleted. A reader of deleted
 /// records keeps the batch that it holds, and then gets [`Error::OffsetOutOfRange`] with the new log start.
 ///
 /// ## Age, timestamps and clocks
@@ -99,14 +104,15 @@ pub struct Retention {
     /// [disk budget](crate::BrokerBuilder::disk_budget).
     #[doc(alias = "retention.bytes")]
     pub bytes: Option<u64>,
-    /// No record whose segment's latest timestamp is older than this.
+    /// Deletes a segment once its latest timestamp is older than this.
     #[doc(alias = "retention.ms")]
     pub age: Option<Duration>,
     /// Keeps at least the newest so many records of each partition: a segment is deleted only if that many remain.
     pub records: Option<u64>,
-    /// Nothing that every group has passed which has committed in the partition; as long as there is no such group,
-    /// everything. A group that has members and has not committed there needs everything from where it began; what a
-    /// client at the Kafka port begins with is not known, so such a group needs it all.
+    /// Deletes the records that all groups with a committed offset in the partition have consumed. While there is no
+    /// such group, nothing is deleted. A group that has members but no commit in the partition retains everything from
+    /// its start position. The start position of a Kafka client is unknown, so such a group of Kafka clients retains
+    /// the whole log.
     ///
     /// The disk budget never deletes unconsumed records of such a topic: sends fail with [`Error::StorageFull`] instead.
     /// The topic's other limits, if it has any, still apply to them.
@@ -114,54 +120,54 @@ pub struct Retention {
 }
 
 impl Retention {
-    /// Nothing is let go.
+    /// Returns a retention without limits, which keeps all records.
     pub const fn forever() -> Self {
         Self { bytes: None, age: None, records: None, until_consumed: false }
     }
 
-    /// By size; see [`bytes`](Self::bytes).
+    /// Returns a retention that is limited by size. See [`bytes`](Self::bytes).
     pub const fn bytes(bytes: u64) -> Self {
         Self { bytes: Some(bytes), ..Self::forever() }
     }
 
-    /// Also by age; see [`age`](Self::age).
+    /// Adds a limit on the age of records. See [`age`](Self::age).
     pub const fn age(self, age: Duration) -> Self {
         Self { age: Some(age), ..self }
     }
 
-    /// Also by count; see [`records`](Self::records).
+    /// Adds a limit on the number of records. See [`records`](Self::records).
     pub const fn records(self, records: u64) -> Self {
         Self { records: Some(records), ..self }
     }
 
-    /// Also what all groups have passed; see [`until_consumed`](Self::until_consumed).
+    /// Also deletes the records that all groups have consumed. See [`until_consumed`](Self::until_consumed).
     pub const fn until_consumed(self) -> Self {
         Self { until_consumed: true, ..self }
     }
 }
 
-/// What becomes of old records besides [`Retention`].
+/// The way in which a topic removes old records: by [`Retention`], by compaction, or both.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 #[doc(alias = "cleanup.policy")]
 pub enum CleanupPolicy {
-    /// Only retention lets go of them. Every record is kept until then.
+    /// Records are deleted by retention only. The topic is not compacted.
     #[default]
     Delete,
-    /// Only the last record of each key is kept, for ever; a record with a key and no value (a tombstone) deletes its
-    /// key. Every record must have a key. Retention's limits do not apply.
+    /// Compaction keeps the latest record of each key forever. A record with a key and no value (a tombstone) deletes
+    /// its key. Every record must have a key. Retention limits do not apply.
     Compact,
-    /// Both: the last record of each key, until retention lets go of it.
+    /// Compaction keeps the latest record of each key, until retention deletes that record.
     CompactAndDelete,
 }
 
 impl CleanupPolicy {
-    /// Whether old records of a key are let go.
+    /// Returns whether the policy includes compaction.
     pub const fn compacts(self) -> bool {
         matches!(self, Self::Compact | Self::CompactAndDelete)
     }
 
-    /// Whether retention applies.
+    /// Returns whether the policy includes deletion by retention limits.
     pub const fn deletes(self) -> bool {
         matches!(self, Self::Delete | Self::CompactAndDelete)
     }
@@ -191,17 +197,17 @@ impl Default for TopicConfig {
     }
 }
 
-/// The smallest segment, in bytes.
+/// The minimum value of `segment.bytes`.
 pub const SEGMENT_BYTES_MIN: u64 = 64 << 10;
-/// The largest segment, in bytes.
+/// The maximum value of `segment.bytes`.
 pub const SEGMENT_BYTES_MAX: u64 = 1 << 30;
-/// A segment's size unless a topic says otherwise, in bytes.
+/// The default value of `segment.bytes`.
 pub const SEGMENT_BYTES_DEFAULT: u64 = 64 << 20;
-/// A topic's largest batch unless it says otherwise, in bytes.
+/// The default value of `max.message.bytes`, which limits the size of a record batch.
 pub const MAX_MESSAGE_BYTES_DEFAULT: u32 = 1 << 20;
-/// Partitions a topic may have.
+/// The maximum number of partitions in a topic.
 pub const PARTITIONS_MAX: u32 = 10_000;
-/// Segment files are whole pages.
+/// The page size in bytes. The size of a segment file is a multiple of it.
 pub(crate) const PAGE: u64 = 4096;
 
 impl TopicConfig {
@@ -227,15 +233,13 @@ impl TopicConfig {
         Self { segment_bytes: least.checked_next_multiple_of(PAGE).unwrap_or(least), ..self.clone() }
     }
 
-    /// Whether `seen` is what a node of this release or of the first one knows as these settings.
+    /// Returns whether `seen` equals these settings, either exactly or in the form that is sent to nodes of the first
+    /// release.
     pub(crate) fn is_seen_as(&self, seen: &Self) -> bool {
         self == seen || self.for_older_nodes() == *seen
     }
 
-    /// Refuses the settings that nodes of the first release do not know.
-    ///
-    /// # Errors
-    /// [`Error::InvalidConfig`] names the first such setting that is set.
+    /// Rejects the settings that nodes of the first release do not support.
     pub(crate) fn check_for_older_nodes(&self) -> Result<()> {
         let is_new = |name: &str| name == "max.compaction.lag.ms" || name.starts_with("message.timestamp.");
         let Some((setting, value)) = self.entries().into_iter().find(|(name, _)| is_new(name)) else { return Ok(()) };
@@ -243,37 +247,38 @@ impl TopicConfig {
         Err(Error::InvalidConfig { setting, value, limit })
     }
 
-    /// Checks every limit.
-    ///
-    /// # Errors
-    /// [`Error::InvalidConfig`] names the setting, the value and the limit.
+    /// Checks that every setting is within its limits.
     pub fn check(&self) -> Result<()> {
         let refuse = |setting, value: String, limit: String| Err(Error::InvalidConfig { setting, value, limit });
         if !(1..=PARTITIONS_MAX).contains(&self.partitions) {
-            return refuse("partitions", self.partitions.to_string(), format!("1 to {PARTITIONS_MAX} are allowed"));
+            return refuse(
+                "partitions",
+                self.partitions.to_string(),
+                format!("the allowed range is 1 to {PARTITIONS_MAX}"),
+            );
         }
         let segment = self.segment_bytes;
         if !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&segment) {
-            let limit = format!("{SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX} are allowed");
+            let limit = format!("the allowed range is {SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX}");
             return refuse("segment.bytes", segment.to_string(), limit);
         }
         let batch_limit = Self::batch_bytes_limit(SEGMENT_BYTES_MAX);
         if !(1024..=batch_limit).contains(&self.max_message_bytes) {
-            let limit = format!("1024 to {batch_limit} are allowed");
+            let limit = format!("the allowed range is 1024 to {batch_limit}");
             return refuse("max.message.bytes", self.max_message_bytes.to_string(), limit);
         }
         if self.flush_messages == Some(0) {
-            return refuse("flush.messages", "0".into(), "at least 1 is allowed".into());
+            return refuse("flush.messages", "0".into(), "it must be at least 1".into());
         }
         if self.flush_interval.is_some_and(|interval| interval < Duration::from_millis(1)) {
-            return refuse("flush.ms", "0".into(), "at least 1 is allowed; leave it out for never".into());
+            return refuse("flush.ms", "0".into(), "it must be at least 1; use `never` to disable timed fsyncs".into());
         }
         if self.segment_age < Duration::from_millis(1) {
-            return refuse("segment.ms", "0".into(), "at least 1 is allowed".into());
+            return refuse("segment.ms", "0".into(), "it must be at least 1".into());
         }
         if self.min_dirty_percent > 100 {
             let percent = f64::from(self.min_dirty_percent) / 100.0;
-            return refuse("min.cleanable.dirty.ratio", percent.to_string(), "0 to 1 is allowed".into());
+            return refuse("min.cleanable.dirty.ratio", percent.to_string(), "the allowed range is 0 to 1".into());
         }
         let least_lag = millis(self.min_compaction_lag).max(1);
         if let Some(lag) = self.max_compaction_lag.map(millis).filter(|lag| *lag < least_lag) {
@@ -283,7 +288,8 @@ impl TopicConfig {
         Ok(())
     }
 
-    /// The id of a new topic with these settings, from a number that was drawn.
+    /// Derives the ID of a new topic from the random number `drawn`. The ID's shard bits are all zero if and only if
+    /// the topic accepts atomic batches.
     pub(crate) fn id_from(&self, drawn: u128) -> TopicId {
         match TopicId(drawn) {
             _ if self.atomic_batches => TopicId(drawn & !TopicId::SHARD_BITS),
@@ -292,16 +298,17 @@ impl TopicConfig {
         }
     }
 
-    /// Checks that a topic can have these settings after others.
+    /// Checks that the settings of `topic` may change from `before` to `self`.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] if it would lose partitions, or they would have to move to other shards.
+    /// [`Error::InvalidConfig`] if the partition count would decrease, or if `atomic.batches` would change, which would
+    /// move partitions to other shards.
     pub(crate) fn check_after(&self, before: &Self, topic: &TopicName) -> Result<()> {
         if self.atomic_batches != before.atomic_batches {
             return Err(Error::InvalidConfig {
                 setting: "atomic.batches",
                 value: self.atomic_batches.to_string(),
-                limit: format!("it stays as it was when {topic} was created; create another topic"),
+                limit: format!("it cannot be changed after {topic} was created; create another topic"),
             });
         }
         if self.partitions >= before.partitions {
@@ -310,20 +317,21 @@ impl TopicConfig {
         Err(Error::InvalidConfig {
             setting: "partitions",
             value: self.partitions.to_string(),
-            limit: format!("a topic keeps what it has, and {topic} has {}", before.partitions),
+            limit: format!("the partition count cannot be decreased, and {topic} has {}", before.partitions),
         })
     }
 
-    /// Sets one setting from text: the layer that files, command lines and Kafka's admin requests go through.
+    /// Parses `value` and assigns it to the setting called `name`. Settings from files, command lines and Kafka admin
+    /// requests all go through this method.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] for a name or a value that is not understood. Limits are checked by
-    /// [`check`](Self::check), since they depend on one another.
+    /// [`Error::InvalidConfig`] if the name is unknown or the value cannot be parsed. Limits depend on one another, so
+    /// [`check`](Self::check) validates them separately.
     pub fn set(&mut self, name: &str, value: &str) -> Result<()> {
         let setting = SETTINGS.iter().find(|setting| setting.name == name).ok_or_else(|| Error::InvalidConfig {
             setting: "setting",
             value: name.chars().take(100).collect(),
-            limit: format!("known are {}", SETTINGS.map(|setting| setting.name).join(", ")),
+            limit: format!("the known settings are {}", SETTINGS.map(|setting| setting.name).join(", ")),
         })?;
         (setting.parse)(self, value).ok_or_else(|| Error::InvalidConfig {
             setting: setting.name,
@@ -332,13 +340,14 @@ impl TopicConfig {
         })
     }
 
-    /// Every setting by name, as text that [`set`](Self::set) reads back; settings that are off are left out.
+    /// Returns the settings as name-value pairs that [`set`](Self::set) accepts. Settings that the first release does
+    /// not support are omitted unless they are set.
     pub fn entries(&self) -> Vec<(&'static str, String)> {
         SETTINGS.iter().filter_map(|setting| Some((setting.name, (setting.show)(self)?))).collect()
     }
 }
 
-/// One row of the table that ties a setting to its text.
+/// One topic setting's name, with the functions that parse and format its value.
 struct Setting {
     name: &'static str,
     expects: &'static str,
@@ -433,7 +442,7 @@ const SETTINGS: [Setting; 20] = [
         expects: "a number from 0 to 1",
         parse: |config, text| {
             let ratio: f64 = text.parse().ok()?;
-            // Between 0 and 100 by then: the cast loses only what is behind the point.
+            // The ratio is between 0 and 1 here, so the rounded percentage fits in a `u8`.
             (0.0..=1.0).contains(&ratio).then(|| config.min_dirty_percent = (ratio * 100.0).round() as u8)
         },
         show: |config| Some((f64::from(config.min_dirty_percent) / 100.0).to_string()),
@@ -460,7 +469,7 @@ const SETTINGS: [Setting; 20] = [
         name: "atomic.batches",
         expects: "`true` or `false`",
         parse: |config, text| text.parse().ok().map(|is| config.atomic_batches = is),
-        // Left out where it is off: a release that does not know it can then read the list of topics (F-3).
+        // Omitted when false, so that a release without this setting can still read the topic list (F-3).
         show: |config| config.atomic_batches.then(|| true.to_string()),
     },
     // These are also left out unless they are set, because older nodes of a cluster reject names that they do not know.
@@ -499,7 +508,7 @@ fn show_optional(number: Option<u64>) -> String {
 }
 
 const NEVER: &str = "never";
-/// The same in Kafka's words: some settings have the one, some the other.
+/// Kafka's values for "no limit". Some of its settings use -1, and others use `Long.MAX_VALUE`.
 const NEVER_IN_KAFKA: [&str; 2] = ["-1", "9223372036854775807"];
 
 fn optional(text: &str) -> Option<Option<u64>> {
@@ -511,19 +520,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_alter_from_an_outdated_segment_size_is_not_taken_for_current() {
+    fn outdated_segment_size_does_not_match_current_settings() {
         let [old, now] = [1 << 20, 2 << 20].map(|segment_bytes| TopicConfig { segment_bytes, ..Default::default() });
         assert!(!now.is_seen_as(&old));
         assert!(now.is_seen_as(&now) && now.is_seen_as(&now.for_older_nodes()));
     }
 
     #[test]
-    fn the_defaults_are_within_their_own_limits() {
+    fn default_config_is_within_limits() {
         TopicConfig::default().check().expect("defaults are allowed");
     }
 
     #[test]
-    fn a_value_outside_a_limit_is_refused_with_setting_value_and_limit() {
+    fn out_of_range_error_names_setting_value_and_limit() {
         type Change = fn(&mut TopicConfig);
         let cases: [(Change, &str, &str); 8] = [
             (|c| c.partitions = 0, "partitions = 0", "1 to 10000"),
@@ -551,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_survive_the_way_through_text() {
+    fn settings_round_trip_through_text() {
         let config = TopicConfig {
             partitions: 7,
             flush_messages: Some(9),
@@ -572,7 +581,7 @@ mod tests {
         };
         let mut read = TopicConfig::default();
         for (name, value) in config.entries() {
-            read.set(name, &value).expect("what was shown can be read");
+            read.set(name, &value).expect("a formatted setting should parse");
         }
         assert_eq!(read, config);
         assert!(read.set("retention.banana", "1").expect_err("unknown").to_string().contains("segment.bytes"));
