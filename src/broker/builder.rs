@@ -31,21 +31,21 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Clock;
 use crate::platform::worker::Worker;
 
-/// Free space that is left alone, in bytes: one segment.
+/// Default free space that the broker leaves on the file system, in bytes. It equals one segment.
 const MIN_FREE_DEFAULT: u64 = 64 << 20;
-/// Topics that a broker may have unless it is told otherwise.
+/// Default limit on the number of topics.
 const TOPICS_MAX_DEFAULT: usize = 10_000;
-/// What clients' requests may take, in bytes; Kafka has no limit.
+/// Default memory limit for client requests, in bytes. Kafka has no limit by default.
 const REQUEST_MEMORY_DEFAULT: usize = 512 << 20;
-/// What the largest of those may have that are not counted.
+/// Smallest memory limit for client requests. Requests up to this size do not count against the limit.
 const REQUEST_MEMORY_MIN: usize = 64 << 10;
-/// Kafka's is 5 minutes, for logs that nobody waits to see bounded.
+/// Default housekeeping interval. It is shorter than Kafka's 5 minutes, so that size limits take effect promptly.
 const HOUSEKEEPING_INTERVAL_DEFAULT: Duration = Duration::from_secs(30);
 /// Kafka's `offsets.retention.minutes`.
 const OFFSETS_RETENTION_DEFAULT: Duration = Duration::from_secs(7 * 86_400);
 
 impl Broker {
-    /// A broker to be set up.
+    /// Returns a builder with the default settings.
     pub fn builder() -> BrokerBuilder {
         BrokerBuilder {
             data_dir: None,
@@ -72,7 +72,7 @@ impl Broker {
 pub struct BrokerBuilder {
     data_dir: Option<PathBuf>,
     fs: Arc<dyn Fs>,
-    /// Where backups are written: `fs`, or the disk for a broker in memory.
+    /// File system for backups: `fs`, or the real disk for an in-memory broker.
     backup_fs: Arc<dyn Fs>,
     clock: Clock,
     on_damage: OnDamage,
@@ -84,19 +84,19 @@ pub struct BrokerBuilder {
     request_memory: usize,
     policy: Policy,
     guard: GuardSpec,
-    /// It is to take part in a cluster.
+    /// Whether the broker will run as a cluster node.
     is_node: bool,
 }
 
 impl BrokerBuilder {
-    /// The directory; it must be given. A relative path is resolved once, by [`open`](Self::open).
+    /// Sets the data directory, which is required. [`open`](Self::open) resolves a relative path once.
     #[doc(alias = "log.dirs")]
     pub fn data_dir(mut self, path: impl AsRef<Path>) -> Self {
         self.data_dir = Some(path.as_ref().to_path_buf());
         self
     }
 
-    /// No directory but memory, as with [`Broker::in_memory`]: for tests that set up something else too.
+    /// Keeps all data in memory, like [`Broker::in_memory`]. Use this in tests that also need other settings.
     ///
     /// ```
     /// use headwater::{Broker, Timestamp, time::Clock};
@@ -110,48 +110,51 @@ impl BrokerBuilder {
         Self { fs: Arc::new(Simulated::memory()), ..self }.data_dir("/memory").min_free_bytes(0)
     }
 
-    /// Another file system than the disk: one that can be crashed, for tests.
+    /// Replaces the real disk with another file system, such as a simulated one that tests can crash.
     pub fn fs(mut self, fs: impl Fs) -> Self {
         self.fs = Arc::new(fs);
         self.backup_fs = Arc::clone(&self.fs);
         self
     }
 
-    /// Another clock than the system's.
+    /// Replaces the system clock, for example with a manual clock in tests.
     pub fn clock(mut self, clock: Clock) -> Self {
         self.clock = clock;
         self
     }
 
-    /// What to do about stored bytes that are not what was written. Default: [`OnDamage::Refuse`].
+    /// Sets how the broker handles corrupt stored data. Default: [`OnCorruption::Refuse`].
     pub fn on_damage(mut self, on_damage: OnDamage) -> Self {
         self.on_damage = on_damage;
         self
     }
 
-    /// Bytes of the file system that are left free: an append that would need them is refused with
+    /// Sets how many bytes must stay free on the file system. An append that would leave less fails with
     /// [`Error::StorageFull`]. Default: 64 MiB.
     pub fn min_free_bytes(mut self, bytes: u64) -> Self {
         self.min_free = bytes;
         self
     }
 
-    /// What the files of all topics together may take on the disk. Default: what the disk has.
+    /// Limits the total disk space of all topics, in bytes. Default: no limit.
     ///
-    /// Once seven eighths of it are in use, housekeeping deletes spare files, and then old segments before their retention
-    /// ends: the oldest first, of the topics with the lowest [`disk_priority`](TopicConfig::disk_priority). It takes only
-    /// from topics that have a [`Retention`](crate::Retention) limit and whose policy is not
-    /// [`CleanupPolicy::Compact`](crate::CleanupPolicy::Compact), and never from a partition's active segment. A topic that
-    /// keeps its records for ever, or [until they are consumed](crate::Retention::until_consumed), keeps them. When nothing
-    /// more may be deleted and the budget is spent, appends fail with [`Error::StorageFull`], which names it. A producer that
-    /// is faster than the disk can delete may get that error too, and succeeds if it tries again.
+    /// Once seven eighths of the budget are in use, housekeeping deletes preallocated segments, and then old segments
+    /// before their retention ends. It starts with the oldest segments of the topics with the lowest
+    /// [`disk_priority`](TopicConfig::disk_priority). It deletes only from topics that have a
+    /// [`Retention`](crate::Retention) limit and whose policy is not
+    /// [`CleanupPolicy::Compact`](crate::CleanupPolicy::Compact), and never deletes an active segment. A topic that
+    /// retains its records forever, or [until they are consumed](crate::Retention::until_consumed), loses none. When
+    /// the budget is exhausted and nothing more can be deleted, appends fail with an [`Error::StorageFull`] that names
+    /// the budget. A producer that writes faster than the disk can delete may also get that error, and succeeds on a
+    /// retry.
     ///
-    /// So that a spent budget can be freed again, commits and the broker's other internal topics are never rejected for it.
-    /// In a cluster the node that receives a send rejects it, and replicas of a topic that is kept until it is consumed may
-    /// exceed their budget for batches that are already committed. Give all nodes the same budget.
+    /// Offset commits and writes to other internal topics are exempt, so that an exhausted budget can be freed again.
+    /// In a cluster, the node that receives a send enforces the budget. Replicas of a topic that is retained until
+    /// consumed may exceed their budget for batches that are already committed. Give all nodes the same budget.
     ///
-    /// Blocks count, not lengths: also those of files that were prepared to become segments, about two a partition that
-    /// is written to. Opening and each round of housekeeping look at every file for that, some microseconds each.
+    /// The budget counts allocated blocks, not file lengths. That includes preallocated segments, about two for each
+    /// partition that is being written. To measure usage, the broker stats every file when it opens and in each
+    /// housekeeping pass, which takes a few microseconds per file.
     ///
     /// ```
     /// use headwater::{Broker, Record, Retention, fs::Simulated};
@@ -162,7 +165,7 @@ impl BrokerBuilder {
     /// let events = small().retention(Retention::bytes(10 << 30)).create()?;
     /// let mut producer = events.producer()?;
     /// let value = [0; 10_000];
-    /// while producer.send(Record::new(&value)).is_ok() {} // no threads on this file system: nobody makes room
+    /// while producer.send(Record::new(&value)).is_ok() {} // this file system runs no background housekeeping
     /// let refused = producer.send(Record::new(&value)).unwrap_err();
     /// assert!(refused.error.is_full() && refused.to_string().contains("disk budget of 1048576 bytes"));
     ///
@@ -176,27 +179,32 @@ impl BrokerBuilder {
         self
     }
 
-    /// How long what a group has committed is kept after its last commit, once nobody reads for it. At least sixteen
-    /// housekeeping intervals, so that no group in use is taken for one that is not; default: 7 days.
+    /// Sets how long a group's committed offsets are kept after its last commit, once the group has no members.
+    /// Default: 7 days.
+    ///
+    /// The value must be at least 16 housekeeping intervals, so that an active group is never mistaken for an idle one.
     #[doc(alias = "offsets.retention.minutes")]
     pub fn offsets_retention(mut self, retention: Duration) -> Self {
         self.offsets_retention = retention;
         self
     }
 
-    /// How much memory a compaction may take for the keys that it looks at together, in bytes: 32 for each. With more
-    /// keys it takes several passes over the partition. It is taken while a compaction runs, by one at a time. 24 KiB
-    /// at least, whatever is given; default 128 MiB.
+    /// Sets the memory for compaction's key map, in bytes. Default: 128 MiB. Values below 24 KiB are raised to 24 KiB.
+    ///
+    /// Each key takes 32 bytes. If a partition has more keys than fit, compaction makes several passes over it. The
+    /// memory is allocated only while a compaction runs, and only one runs at a time.
     #[doc(alias = "log.cleaner.dedupe.buffer.size")]
     pub fn compaction_memory(mut self, bytes: usize) -> Self {
         self.compaction_memory = bytes;
         self
     }
 
-    /// How much memory requests of clients may take that have come or are coming, and answers that are on their way: of
-    /// all [ports](Broker::port) together, in bytes. Where there is no room, nothing more is read from the connection until
-    /// there is, for half a minute at most; what has up to 64 KiB always has it. An eighth is for short ones: no request may be
-    /// longer than the rest. 64 KiB at least, whatever is given; default: 512 MiB.
+    /// Limits the memory for in-flight client requests and responses across all [listeners](Broker::port), in bytes.
+    /// Default: 512 MiB. Values below 64 KiB are raised to 64 KiB.
+    ///
+    /// At the limit, the broker stops reading from a connection until memory is free (backpressure), for at most 30
+    /// seconds. Requests of up to 64 KiB never wait. An eighth of the memory is reserved for small requests, so no
+    /// request may be larger than the other seven eighths.
     #[cfg(feature = "network")]
     #[doc(alias = "queued.max.request.bytes")]
     pub fn request_memory(mut self, bytes: usize) -> Self {
@@ -204,27 +212,27 @@ impl BrokerBuilder {
         self
     }
 
-    /// How often retention, compaction, the disk budget and the expiry of committed offsets are applied, to all topics,
-    /// whether or not the program has opened them. At least 1 ms; default 30 s.
+    /// Sets how often the broker applies retention, compaction, the disk budget and the expiry of committed offsets.
+    /// This covers all topics, even those that the application has not opened. Minimum: 1 ms. Default: 30 s.
     ///
-    /// The first pass after a restart comes after a sixth of the interval. A short
-    /// [`max_compaction_lag`](TopicConfig::max_compaction_lag) makes passes up to thirty times as frequent. Once the last
-    /// `Broker` handle is dropped, only topics that are still in use are served.
+    /// The first pass after a restart runs after a sixth of the interval. A short
+    /// [`max_compaction_lag`](TopicConfig::max_compaction_lag) makes passes up to thirty times as frequent. Once the
+    /// last `Broker` handle is dropped, only topics that are still in use get housekeeping.
     #[doc(alias = "log.retention.check.interval.ms")]
     pub fn housekeeping_interval(mut self, interval: Duration) -> Self {
         self.housekeeping_interval = interval;
         self
     }
 
-    /// How many topics there may be; one more is refused with [`Error::TooManyTopics`]. The broker's own, and those in
-    /// memory, do not count. Default: 10,000.
+    /// Limits the number of topics. Creating one more fails with [`Error::TooManyTopics`]. Internal topics and memory
+    /// topics do not count. Default: 10,000.
     pub fn max_topics(mut self, topics: usize) -> Self {
         self.policy.topics_max = topics;
         self
     }
 
-    /// Has a topic made, with these settings, when a consumer asks by name for one that is not there. Default: it is
-    /// refused with [`Error::UnknownTopic`], since a name that was misspelt would make a topic, too.
+    /// Creates a topic with `config` when a consumer subscribes by name to a topic that does not exist. By default the
+    /// subscription fails with [`Error::UnknownTopic`], so that a misspelled name does not create a topic.
     ///
     /// ```
     /// use headwater::{Broker, Start, TopicConfig, fs::Simulated};
@@ -245,37 +253,37 @@ impl BrokerBuilder {
         self
     }
 
-    /// Who may do everything, whatever the ACLs or the authorizer say: so nobody can lock everybody out. The program
-    /// itself always may. Default: nobody else.
+    /// Adds principals that bypass the ACLs and the authorizer, so that a bad ACL cannot lock out the operators. The
+    /// application itself always has full access. Default: none.
     #[doc(alias = "super.users")]
     pub fn super_users(mut self, principals: impl IntoIterator<Item = Principal>) -> Self {
         self.guard.super_users.extend(principals);
         self
     }
 
-    /// Denies what no [ACL](crate::Acl) allows from the start. Default: as soon as there has been an ACL; until then
-    /// everybody may do everything.
+    /// Denies every operation that no [ACL](crate::Acl) allows, even before the first ACL exists. By default, all
+    /// operations are allowed until the first ACL is added.
     #[doc(alias = "allow.everyone.if.no.acl.found")]
     pub fn deny_by_default(mut self) -> Self {
         self.guard.strictness = Strictness::FromTheStart;
         self
     }
 
-    /// Asks this one who may do what, and no ACLs. Default: the ACLs.
+    /// Uses a custom authorizer for all access decisions. The ACLs are then ignored.
     #[doc(alias = "authorizer.class.name")]
     pub fn authorizer(mut self, authorizer: impl Authorizer) -> Self {
         self.guard.authorizer = Some(Arc::new(authorizer));
         self
     }
 
-    /// Lets the directory be that of a cluster's member: whoever opens it goes on as a node.
+    /// Allows opening a cluster node's data directory. The caller must then start the broker as a node.
     pub(crate) fn for_node(mut self) -> Self {
         self.is_node = true;
         self
     }
 
-    /// Backs up the data directory without opening it, as [`Broker::backup`] does. The directory may be in use by a
-    /// broker in another process; it is only read. [`on_damage`](Self::on_damage) and
+    /// Backs up the data directory like [`Broker::backup`], but without opening it. The directory is only read, so a
+    /// broker in another process may be using it. [`on_corruption`](Self::on_corruption) and
     /// [`min_free_bytes`](Self::min_free_bytes) apply.
     ///
     /// ```
@@ -324,18 +332,19 @@ impl BrokerBuilder {
             return Err(Error::InvalidConfig {
                 setting: "offsets.retention.minutes",
                 value: format!("{offsets_retention:?}"),
-                limit: format!("at least sixteen housekeeping intervals of {housekeeping_interval:?} are allowed"),
+                limit: format!("it must be at least sixteen housekeeping intervals of {housekeeping_interval:?}"),
             });
         }
         if housekeeping_interval < Duration::from_millis(1) {
             return Err(Error::InvalidConfig {
                 setting: "log.retention.check.interval.ms",
                 value: "0".into(),
-                limit: "at least 1 is allowed".into(),
+                limit: "it must be at least 1".into(),
             });
         }
         data_dir::check_not_foreign(&*fs, &dir)?;
-        // What is written alone in a member's directory, the others do not have.
+        // A standalone broker's writes to a node's directory would not reach the other nodes, and the replicas would
+        // diverge.
         if !is_node && is_members(&*fs, &dir)? {
             return Err(Error::MemberDirectory { path: dir });
         }
@@ -409,12 +418,12 @@ fn absolute_dir(fs: &dyn Fs, dir: Option<PathBuf>) -> Result<PathBuf> {
     let dir = dir.filter(|dir| !dir.as_os_str().is_empty()).ok_or_else(|| Error::InvalidConfig {
         setting: "log.dirs",
         value: "nothing".into(),
-        limit: "a data directory must be given; Broker::in_memory needs none".into(),
+        limit: "a data directory must be given; set `data_dir`, or use Broker::in_memory".into(),
     })?;
     if dir.is_absolute() { Ok(dir) } else { fs.resolve(&dir).map_err(|e| Error::io("resolve", &dir, e)) }
 }
 
-/// Takes the directory's lock, which dies with the process.
+/// Locks the data directory. The operating system releases the lock when the process exits.
 fn lock(fs: &dyn Fs, dir: &Path) -> Result<Arc<dyn crate::platform::fs::File>> {
     let path = dir.join(LOCK);
     let file = match fs.lock(&path) {
@@ -424,12 +433,13 @@ fn lock(fs: &dyn Fs, dir: &Path) -> Result<Arc<dyn crate::platform::fs::File>> {
         }
         Err(error) => return Err(Error::io("lock", &path, error)),
     };
-    // For whoever is refused; nothing depends on it.
+    // The process ID only improves the error that a second broker gets, so a failed write is ignored.
     let line = format!("{:<11}\n", std::process::id());
     let _ = file.write_at(line.as_bytes(), 0);
     Ok(file)
 }
 
+/// Reads the ID of the process that holds the lock from the lock file.
 fn holder(fs: &dyn Fs, path: &Path) -> Option<u32> {
     let mut bytes = [0; 11];
     let read = fs.open_read(path).ok()?.read_at(&mut bytes, 0).ok()?;

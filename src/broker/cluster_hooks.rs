@@ -13,10 +13,10 @@ use crate::broker::partition::replication::Replication;
 ///
 /// 1. [`Replication`], before any topic is opened. From then on, appends and topic changes are proposed to Raft instead
 ///    of being applied directly.
-/// 2. [`Keeper`], before the node's tasks start. It keeps the producer ID table in a replicated topic, so it needs
-///    replication.
-/// 3. [`Carrier`], once the tasks run, because it spawns tasks of its own. It forwards group operations to the node that
-///    is the coordinator. Simulated nodes have no consumers, and leave it unset.
+/// 2. [`ProducerIdStore`], before the node's tasks start. It keeps the producer ID table in a replicated topic, so it
+///    needs replication.
+/// 3. [`GroupTransport`], once the tasks run, because it spawns tasks of its own. It forwards group operations to the
+///    coordinator node. Simulated nodes have no consumers, and leave it unset.
 ///
 /// The last two are weak references, because their owners hold the broker's topic registry.
 pub(crate) struct ClusterHooks<'a> {

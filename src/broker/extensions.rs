@@ -25,7 +25,7 @@ pub(crate) struct Extensions(Mutex<Vec<Extension>>);
 
 struct Extension {
     value: Arc<dyn Any + Send + Sync>,
-    /// The same value, if it needs a shutdown.
+    /// A second reference to `value`, set if the value is a service that must be stopped.
     service: Option<Arc<dyn Attached>>,
 }
 

@@ -29,16 +29,17 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
-/// How long to wait for a cluster to say which ACLs hold.
+/// Longest wait for a node to confirm with the cluster that its ACLs are current.
 const SURE_WAIT: Duration = Duration::from_secs(30);
 
-/// A port by its address, for as long as it is open.
+/// A listener's address and statistics. The weak reference expires when the listener is dropped.
 type OpenPort = (SocketAddr, Weak<dyn PortGauge>);
 
-/// An event log in this process: a value, with no daemon, no port and no runtime behind it.
+/// An event log that runs inside this process. It needs no daemon, network port or async runtime.
 ///
-/// A directory has one broker at a time. Topics, producers and consumers keep it open when the `Broker` itself is
-/// dropped; [`close`](Self::close) ends them all. Dropping never blocks and loses nothing that was acked.
+/// Only one broker can have a data directory open at a time. Topics, producers and consumers keep the directory open
+/// after the `Broker` is dropped; [`close`](Self::close) shuts them all down. Dropping never blocks and loses no
+/// acknowledged record.
 ///
 /// ```
 /// use headwater::{Broker, Record, Start};
@@ -51,19 +52,19 @@ type OpenPort = (SocketAddr, Weak<dyn PortGauge>);
 /// orders.producer()?.send(Record::new(b"paid 19.90").key(b"customer-9"))?;
 ///
 /// let mut billing = broker.consumer("billing", Start::Earliest).topics(["orders"]).build()?;
-/// let batch = billing.poll(Duration::from_secs(5))?.expect("one record is there");
+/// let batch = billing.poll(Duration::from_secs(5))?.expect("one record was sent");
 /// assert_eq!(batch.iter().next().map(|record| record.value()), Some(&b"paid 19.90"[..]));
 /// batch.commit()?;
 /// drop(billing);
 ///
-/// let refusal = Broker::open(dir).unwrap_err(); // one directory has one broker
+/// let refusal = Broker::open(dir).unwrap_err(); // the first broker holds the lock
 /// assert_eq!(refusal.kind(), "locked");
 /// broker.close(Duration::from_secs(5))
 /// # }
 /// ```
 #[derive(Clone)]
 pub struct Broker {
-    /// In whose name this handle acts, and what is made from it.
+    /// Identity used to authorize this handle and every handle created from it.
     pub(super) caller: Caller,
     pub(super) registry: Arc<Registry>,
     pub(super) acls: Arc<Ledger<Rulebook>>,
@@ -72,48 +73,52 @@ pub struct Broker {
     pub(super) memory: Arc<memory::Directory>,
     /// State of the upper layers, such as queues, users and transactions. Shared with [detached](Self::detached) handles.
     pub(super) extensions: Arc<Extensions>,
-    /// Shared by the clones; empty until one is closed.
+    /// Shutdown state, shared by all clones. Empty until one of them is closed.
     pub(super) closing: Arc<OnceLock<Arc<Closing>>>,
-    /// Ports that are open, and some that were. Guards only itself.
+    /// Registered listeners, including some that have closed. No other lock is taken while this one is held.
     pub(super) ports: Arc<Mutex<Vec<OpenPort>>>,
     /// Background services. They stop when the last handle is dropped; [detached](Self::detached) handles do not count.
     pub(super) services: Arc<Extensions>,
-    /// Where backups are written.
+    /// File system to which backups are written.
     pub(super) backup_fs: Arc<dyn Fs>,
 }
 
 impl Broker {
-    /// Opens a directory, or makes it. What a crash left is put right when a topic is opened.
+    /// Opens a data directory, creating it if needed. Crash recovery runs for each topic when that topic is opened.
     ///
     /// # Errors
-    /// [`Error::Locked`] if another broker has it, [`Error::NotADataDirectory`] if something else lies there or a
-    /// file such as `meta` is missing, corrupt or outdated,
-    /// [`Error::MemberDirectory`] if it is that of a cluster's member, [`Error::UnsupportedVersion`], [`Error::Io`].
+    /// - [`Error::Locked`] if another broker has the directory open.
+    /// - [`Error::NotADataDirectory`] if the directory holds unrelated files, or a file such as `meta` is missing,
+    ///   corrupt or outdated.
+    /// - [`Error::MemberDirectory`] if the directory belongs to a cluster node.
+    /// - [`Error::UnsupportedVersion`] or [`Error::Io`].
     pub fn open(path: impl AsRef<Path>) -> Result<Self> {
         Self::builder().data_dir(path).open()
     }
 
-    /// The same without a directory, gone when it is dropped: for tests, and for data that need not stay.
+    /// Opens a broker that keeps all data in memory and loses it when dropped. Use it for tests and temporary data.
     ///
     /// # Errors
-    /// None today.
+    /// Currently never fails.
     pub fn in_memory() -> Result<Self> {
         Self::builder().in_memory().open()
     }
 
-    /// The same broker in somebody's hands: a plugin's, a tenant's, whoever is not to have all that this program has.
-    /// Each topic, producer, consumer, queue and group that is made from it, and all that they do later, is up to what
-    /// the [ACLs](crate::Acl) or the broker's [`Authorizer`](crate::Authorizer) allow at that moment; what is not is [`Error::Denied`].
-    /// Where there are neither, everything is allowed.
+    /// Returns a handle to this broker that acts as `principal`, for a plugin or tenant that should have restricted
+    /// access.
     ///
-    /// A handle can be handed on by itself, too: who is given a producer has that, and no way to the broker. Memory
-    /// topics need `Read` and `Write`, and are asked about once: whoever has one keeps it.
+    /// Every topic, producer, consumer, queue and group created from the handle inherits the principal. Each operation
+    /// is checked against the current [ACLs](crate::Acl) or the broker's [`Authorizer`](crate::Authorizer), and fails
+    /// with [`Error::Denied`] if it is not allowed. A broker with neither allows everything.
+    ///
+    /// You can also pass on a single derived handle: a producer, for example, gives no access to the broker. Memory
+    /// topics need both `Read` and `Write`. They are checked only when opened, so access to them cannot be revoked.
     ///
     /// ```
     /// use headwater::{Broker, Error, Principal, Record, Start};
     /// # fn main() -> headwater::Result<()> {
     /// let broker = Broker::builder().in_memory().deny_by_default().open()?;
-    /// broker.topic("orders").create()?.producer()?.send(Record::new("paid 19.90"))?; // the program itself may
+    /// broker.topic("orders").create()?.producer()?.send(Record::new("paid 19.90"))?; // the application has full access
     ///
     /// let plugin = broker.as_principal(Principal::user("charts"))?;
     /// let refused = plugin.consumer("charts", Start::Earliest).topics(["orders"]).build().unwrap_err();
@@ -123,14 +128,16 @@ impl Broker {
     /// # }
     /// ```
     ///
-    /// In a cluster with ACLs or users a node that has just started waits until it has heard from most others which hold,
-    /// half a minute at most; for [super users](BrokerBuilder::super_users) it does not.
+    /// In a cluster with ACLs or users, a node that has just started blocks for up to 30 seconds, until a quorum
+    /// confirms that its ACLs are current. The call does not block for [super
+    /// users](crate::BrokerBuilder::super_users).
     ///
     /// # Errors
-    /// [`Error::Denied`] if this handle is in somebody's hands already; [`Error::OutOfTouch`].
+    /// [`Error::Denied`] if this handle already has a principal. [`Error::OutOfTouch`] if the wait for a quorum times
+    /// out.
     pub fn as_principal(&self, principal: Principal) -> Result<Self> {
         if let Some(is) = self.principal() {
-            let (is, resource) = (is.to_string(), format!("whatever {principal} may do"));
+            let (is, resource) = (is.to_string(), format!("the identity of {principal}"));
             return Err(Error::Denied { principal: is, operation: Operation::All.as_str(), resource });
         }
         let guard = &self.registry.home().guard;
@@ -140,22 +147,22 @@ impl Broker {
         Ok(self.for_caller(Caller::here(principal, Arc::clone(guard))))
     }
 
-    /// The same broker in somebody's hands.
+    /// Returns a handle to this broker that is authorized as `caller`.
     pub(crate) fn for_caller(&self, caller: Caller) -> Self {
         Self { caller, ..self.clone() }
     }
 
-    /// In whose hands this handle is; `None` for the program's own, which may do everything.
+    /// Returns the principal that this handle acts as, or `None` for the application's own unrestricted handle.
     pub fn principal(&self) -> Option<&Principal> {
         self.caller.principal()
     }
 
-    /// Who may do what here, to be looked at and changed at run time. What is changed holds at once, also for handles
-    /// that are open, and is stored with the broker. It is about those who come by a port and those to whom the program
-    /// gave [a handle of their own](Self::as_principal), never about the program itself.
+    /// Returns a handle for listing and changing the ACLs at run time. Changes are persisted and take effect
+    /// immediately, also for open handles. ACLs apply to network clients and to handles from
+    /// [`as_principal`](Self::as_principal), never to the application itself.
     ///
-    /// As long as there has never been an ACL everybody may do everything. From the first one on, what no ACL allows is
-    /// denied.
+    /// Until the first ACL is added, every operation is allowed. From then on, an operation is denied unless an ACL
+    /// allows it.
     ///
     /// ```
     /// use headwater::{Acl, Broker, Error, Operation, Principal, Record, Resource};
@@ -179,8 +186,8 @@ impl Broker {
         Acls::new(&self.acls, &self.caller)
     }
 
-    /// How much may pass in a second, by principal, client and topic, to be looked at and changed at run time. What is
-    /// changed holds at once, and is stored with the broker. Default: as much as does.
+    /// Returns a handle for listing and changing the quotas at run time. A quota is a per-second limit for a principal,
+    /// client ID or topic. Changes are persisted and take effect immediately. By default there are no quotas.
     ///
     /// ```
     /// use headwater::{Broker, Error, OnThrottle, Quota, QuotaEntity, Record};
@@ -192,7 +199,7 @@ impl Broker {
     ///
     /// let mut producer = logs.producer_builder().on_throttle(OnThrottle::Refuse).build()?;
     /// let large = vec![0; 100_000];
-    /// producer.send(Record::new(&large))?; // once; it has to be made good
+    /// producer.send(Record::new(&large))?; // exceeds the quota, so later sends are throttled
     /// let refused = producer.send(Record::new(&large)).unwrap_err();
     /// assert!(matches!(*refused.error, Error::Throttled { .. }));
     /// # Ok(())
@@ -202,53 +209,59 @@ impl Broker {
         Quotas::new(&self.quotas, &self.caller)
     }
 
-    /// A topic to be opened or created.
+    /// Returns a builder that opens or creates the topic `name`.
     pub fn topic(&self, name: &str) -> TopicBuilder {
         TopicBuilder::new(&self.caller, &self.registry, name)
     }
 
-    /// A memory topic to be opened or created: typed values between threads and tasks of this process, gone with it.
-    /// Its name is apart from those of topics in the directory: there may be a `ticks` of both kinds. Memory topics and
-    /// queues share names. See [`memory`].
+    /// Returns a builder that opens or creates a memory topic, which passes typed values between the threads and tasks
+    /// of this process and stores nothing. See [`memory`].
+    ///
+    /// Memory topics and memory queues share one namespace. It is separate from that of stored topics, so a memory
+    /// topic and a stored topic can both be called `ticks`.
     pub fn memory_topic<T: Send + Sync + 'static>(&self, name: &str) -> memory::Builder<memory::Topic<T>> {
         memory::Builder::new(Arc::clone(&self.memory), name, self.refusal_of_memory(name))
     }
 
-    /// A memory queue to be opened or created: each value goes to one consumer, by value. See [`memory::Queue`].
+    /// Returns a builder that opens or creates a memory queue, which moves each value to exactly one consumer. See
+    /// [`memory::Queue`].
     pub fn memory_queue<T: Send + 'static>(&self, name: &str) -> memory::Builder<memory::Queue<T>> {
         memory::Builder::new(Arc::clone(&self.memory), name, self.refusal_of_memory(name))
     }
 
-    /// Whoever has a memory topic can send and receive.
+    /// Returns the error if the caller lacks `Read` or `Write` on `name`. A memory topic handle can both send and
+    /// receive.
     fn refusal_of_memory(&self, name: &str) -> Option<Error> {
         let needs = [Operation::Read, Operation::Write];
         needs.iter().find_map(|operation| self.caller.check(*operation, &Resource::topic(name)).err())
     }
 
-    /// The names of all memory topics and queues that are open, in order.
+    /// Returns the sorted names of the open memory topics and queues that the caller may describe.
     pub fn memory_topics(&self) -> Vec<TopicName> {
         self.describable(self.memory.names())
     }
 
-    /// The names of all topics, in order. Those that begin with two underscores are the broker's own.
+    /// Returns the sorted names of the topics that the caller may describe. Names of internal topics start with two
+    /// underscores.
     pub fn topics(&self) -> Vec<TopicName> {
         self.describable(self.registry.names())
     }
 
-    /// Nobody hears of what they may not describe.
+    /// Removes the topics on which the caller lacks `Describe`.
     fn describable(&self, mut names: Vec<TopicName>) -> Vec<TopicName> {
         names.retain(|name| self.caller.may(Operation::Describe, &Resource::topic(name.as_str())));
         names
     }
 
-    /// Deletes a topic and all its records. When this returns it is gone, also after a power cut, and the room it took
-    /// is free but for what readers still hold; a crash in between leaves it whole or gone.
+    /// Deletes a topic and all its records. The deletion is durable when the call returns, and the disk space is freed
+    /// except for segments that readers still hold. After a crash during the call, the topic is either intact or fully
+    /// deleted.
     ///
-    /// Whoever has it open gets [`Error::TopicDeleted`] from then on, also who is waiting; records that were not yet
-    /// appended come back. A topic made anew under the name is another one, with another [id](crate::Topic::id);
-    /// committed offsets are those of the old one, and do not count for it.
+    /// Open handles, including blocked ones, get [`Error::TopicDeleted`]. Records that were not yet appended are
+    /// returned to their senders. A new topic with the same name has a different [ID](crate::Topic::id), and the old
+    /// topic's committed offsets do not apply to it.
     ///
-    /// It works on a full disk. It takes as long as it takes to remove the files: about 14 ms for each segment of 64 MiB on ext4.
+    /// Deletion works on a full disk. It blocks while the files are removed: about 14 ms per 64 MiB segment on ext4.
     ///
     /// ```
     /// use headwater::{Broker, Record};
@@ -263,25 +276,27 @@ impl Broker {
     /// ```
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::InvalidName`] (the broker's own topics are not deleted), [`Error::Denied`],
-    /// [`Error::Closed`].
-    /// [`Error::Io`] and [`Error::StorageFull`]: the topic is there as it was; but where the disk failed in the very
-    /// last step nobody knows, and the topic is closed until the next open finds it there or gone.
+    /// - [`Error::UnknownTopic`], [`Error::Denied`] or [`Error::Closed`].
+    /// - [`Error::InvalidName`], also for internal topics, which cannot be deleted.
+    /// - [`Error::Io`] or [`Error::StorageFull`]. The topic is unchanged, unless the disk failed in the last step. In
+    ///   that case the outcome is unknown, and the topic stays closed until the broker is reopened.
     pub fn delete_topic(&self, name: &str) -> Result<()> {
         self.caller.check(Operation::Delete, &Resource::topic(name))?;
         self.registry.delete(&TopicName::new_for_users(name)?)
     }
 
-    /// Does now what is done from time to time by itself: retention, what the disk budget asks for, and compaction, in
-    /// every topic, open or not. For tests, and where there are no threads. Waits until all is done, and says what was:
-    /// where there are threads compaction gives way to whoever wants the cores, and may take its time.
+    /// Runs a housekeeping pass now: retention, the disk budget and compaction, for every topic, open or not. Blocks
+    /// until the pass ends and returns a report.
+    ///
+    /// The broker normally does this periodically, so call it in tests or where background threads are unavailable.
+    /// With background threads, compaction runs at low priority and can be slow on a busy machine.
     ///
     /// ```
     /// use headwater::{Broker, Error, Retention};
     /// # fn main() -> headwater::Result<()> {
     /// let broker = Broker::in_memory()?;
     /// broker.topic("orders").retention(Retention::bytes(10 << 30)).create()?;
-    /// assert_eq!(broker.housekeep()?.segments_deleted, 0); // there is nothing to let go of yet
+    /// assert_eq!(broker.housekeep()?.segments_deleted, 0); // nothing has expired yet
     ///
     /// let clone = broker.clone();
     /// broker.close(std::time::Duration::from_secs(5))?;
@@ -291,7 +306,8 @@ impl Broker {
     /// ```
     ///
     /// # Errors
-    /// The first that any partition met, after all had their turn; [`Error::Denied`], [`Error::Closed`].
+    /// The first error of any partition, returned after all partitions were processed. Also [`Error::Denied`] and
+    /// [`Error::Closed`].
     pub fn housekeep(&self) -> Result<Housekept> {
         self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
         self.registry.home().check_open()?;
@@ -327,10 +343,12 @@ impl Broker {
     /// # Errors
     /// - [`Error::Io`] of the kind `DirectoryNotEmpty` if `target` is not empty, and [`Error::InvalidConfig`] if it is
     ///   inside the data directory.
-    /// - [`Error::StorageFull`] if less than [`min_free_bytes`](BrokerBuilder::min_free_bytes) would be left there.
-    /// - [`Error::Damaged`] if a record is corrupt, unless the broker [skips damage](BrokerBuilder::on_damage).
+    /// - [`Error::StorageFull`] if less than [`min_free_bytes`](crate::BrokerBuilder::min_free_bytes) would be left
+    ///   there.
+    /// - [`Error::Damaged`] if a record is corrupt, unless the broker [skips
+    ///   corruption](crate::BrokerBuilder::on_corruption).
     /// - [`Error::Unsupported`] in a cluster: one node does not hold a consistent state.
-    /// - [`Error::Timeout`] if for a minute the transaction log never stood still long enough.
+    /// - [`Error::Timeout`] if the transaction log changed too often, for a whole minute, to get a consistent copy.
     /// - [`Error::Denied`] without `Alter` on the cluster; [`Error::Closed`]; [`Error::Io`].
     pub fn backup(&self, target: impl AsRef<Path>) -> Result<BackupReport> {
         self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
@@ -343,17 +361,18 @@ impl Broker {
         backup.run(&home.dir, target.as_ref())
     }
 
-    /// The directory. If a relative path was given, this is the absolute path that it meant when the broker was opened.
+    /// Returns the data directory. A relative path is returned as the absolute path that it resolved to when the broker
+    /// opened.
     pub fn data_dir(&self) -> &Path {
         &self.registry.home().dir
     }
 
-    /// In whose name this handle acts.
+    /// Returns the identity used to authorize this handle.
     pub(crate) fn caller(&self) -> &Caller {
         &self.caller
     }
 
-    /// What it keeps of who may do what, and how much.
+    /// Returns the state stores of the ACLs and the quotas.
     pub(crate) fn ledgers(&self) -> [Arc<dyn Shared>; 2] {
         [Arc::clone(&self.acls) as _, Arc::clone(&self.quotas) as _]
     }
@@ -370,13 +389,13 @@ impl Broker {
         &self.memory
     }
 
-    /// The ports that are open, as far as they are not closed meanwhile.
+    /// Returns the registered listeners that have not been dropped. Some may already be closed.
     pub(crate) fn ports(&self) -> Vec<(SocketAddr, Arc<dyn PortGauge>)> {
         let ports = self.ports.lock();
         ports.iter().filter_map(|(address, port)| Some((*address, port.upgrade()?))).collect()
     }
 
-    /// There is one more.
+    /// Registers a listener for monitoring, and forgets listeners that were dropped.
     pub(crate) fn add_port(&self, address: SocketAddr, port: Weak<dyn PortGauge>) {
         let mut ports = self.ports.lock();
         ports.retain(|(_, port)| port.strong_count() > 0);
@@ -388,7 +407,7 @@ impl Broker {
         self.extensions.get_or_insert(create)
     }
 
-    /// Returns the places where a cluster installs itself.
+    /// Returns the hooks through which a cluster attaches to this broker.
     pub(crate) fn cluster_hooks(&self) -> ClusterHooks<'_> {
         let home = self.registry.home();
         ClusterHooks {
@@ -398,25 +417,27 @@ impl Broker {
         }
     }
 
-    /// What runs for this broker, one of each type, made by whoever comes first. It is ended when the broker
-    /// is closed, or its last clone dropped: so it must hold none but a [detached](Self::detached) one.
+    /// Returns this broker's service of type `T`, starting it on the first call.
+    ///
+    /// The service stops when the broker closes or its last clone is dropped. It must therefore hold only
+    /// [detached](Self::detached) broker handles, or it would keep itself alive.
     pub(crate) fn attached<T: Attached>(&self, make: impl FnOnce() -> T) -> Arc<T> {
         self.services.get_or_start(make)
     }
 
-    /// The same, if there is one.
+    /// Returns this broker's service of type `T`, if it has been started.
     pub(crate) fn if_attached<T: Attached>(&self) -> Option<Arc<T>> {
         self.services.get()
     }
 
-    /// The same broker for what is attached to it: it does not count when the last clone is looked for, and acts in the
-    /// program's own name.
+    /// Returns an unrestricted handle for use by a service. Unlike a clone, it does not keep the broker's services
+    /// running.
     pub(crate) fn detached(&self) -> Self {
         Self { services: Arc::default(), caller: Caller::default(), ..self.clone() }
     }
 }
 
-/// How far a closing has come.
+/// Progress and result of a broker's shutdown.
 #[derive(Debug)]
 pub(super) struct Closing {
     pub(super) done: Notify,

@@ -5,24 +5,25 @@ use std::net::SocketAddr;
 use crate::broker::auth::principal::Principal;
 use crate::common::metrics::PortMetrics;
 
-/// A port for Kafka's clients, as those see it who ask how it stands.
+/// Source of a Kafka listener's metrics and client list.
 pub(crate) trait PortGauge: Send + Sync {
-    /// `None` once it was closed.
+    /// Returns the listener's metrics, or `None` if the listener is closed.
     fn read(&self) -> Option<PortMetrics>;
-    /// Who is connected, in no order.
+    /// Returns the connected clients, in no particular order.
     fn clients(&self) -> Vec<ClientSnapshot>;
 }
 
-/// A client that was connected to a port, in a [`PortSnapshot`](crate::PortSnapshot).
+/// A client that was connected to a listener when a [`ListenerSnapshot`](crate::ListenerSnapshot) was taken.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct ClientSnapshot {
-    /// What it called itself last; empty where it had not said. Anybody may say anything.
+    /// The client ID of the client's latest request, or empty if it sent none. The client chooses it, and it is not
+    /// verified.
     #[doc(alias = "client.id")]
     pub client_id: String,
-    /// Who it had proven to be, or `User:ANONYMOUS`.
+    /// The authenticated principal, or `User:ANONYMOUS`.
     pub principal: Principal,
-    /// Where it was.
+    /// The client's network address.
     pub addr: SocketAddr,
 }

@@ -1,8 +1,8 @@
-//! Opens what an earlier session left, so that it gets housekeeping although no client asks for it.
+//! Opens stored topics and offsets after a restart, so that they get housekeeping even if no client uses them.
 //!
-//! Topics and committed offsets are opened lazily, which keeps opening a broker quick. The housekeeper sees only what is
-//! open, so its first pass opens the offsets, every topic that has retention or compaction, and every topic that a group
-//! has committed in, whose lag is to be watched. They then stay open.
+//! Topics and committed offsets are opened lazily, which keeps startup fast. Housekeeping sees only what is open. Its
+//! first pass therefore opens the offsets, every topic with retention or compaction, and every topic with committed
+//! offsets (to monitor consumer lag). They then stay open.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -19,8 +19,8 @@ use crate::common::config::Want;
 use crate::common::error::{Error, Result};
 use crate::platform::sync::{AtomicBool, Ordering};
 
-/// The housekeeper's access to a broker's topics and groups. It ends with the last `Broker` handle, so it never keeps the
-/// directory locked.
+/// Gives housekeeping access to a broker's topics and groups. It stops with the last `Broker` handle, so it never keeps
+/// the directory locked.
 struct BrokerLoader {
     registry: Arc<Registry>,
     groups: Arc<Groups>,
@@ -29,7 +29,7 @@ struct BrokerLoader {
 }
 
 impl Broker {
-    /// Schedules housekeeping for what the directory holds, if anything needs it.
+    /// Schedules housekeeping for the stored topics and offsets, if any need it.
     pub(super) fn resume_housekeeping(&self, is_node: bool) {
         let home = self.registry.home();
         let has_topics = home.meta.topics().iter().any(|(_, entry)| has_cleanup(&entry.config));
@@ -50,10 +50,11 @@ impl BrokerLoader {
 }
 
 impl Loader for BrokerLoader {
-    /// A node is never done: it may become the group coordinator at any time, and must then open the offsets.
+    /// Opens the offsets and the topics that need housekeeping, and returns whether loading is finished. A cluster node
+    /// never finishes: it may become the group coordinator at any time, and must then open the offsets.
     fn load(&self) -> Result<bool> {
         let home = self.registry.home();
-        // A node cannot open partitions before it has taken its place in the cluster.
+        // A node cannot open partitions until it has joined the cluster and has a quorum.
         if self.is_node && !home.replication.get().is_some_and(|others| others.has_majority()) {
             return Ok(false);
         }
@@ -66,7 +67,8 @@ impl Loader for BrokerLoader {
             Err(error) => (Default::default(), Some(error)),
         };
         let is_wanted = |entry: &Entry| has_cleanup(&entry.config) || committed.contains(&entry.id);
-        // A partition holds two descriptors. A quarter of all is left for rolls, connections and the host program.
+        // A partition holds two file descriptors. A quarter of the limit is left for segment rolls, connections and the
+        // application.
         let open = home.housekeeper.open();
         let mut room =
             home.fs.descriptor_limit().map_or(u64::MAX, |limit| limit / 8 * 3).saturating_sub(open.len() as u64);
@@ -83,7 +85,7 @@ impl Loader for BrokerLoader {
             };
             room = left;
             match self.registry.topic(&name, Want::Open, &entry.config) {
-                // It was deleted meanwhile.
+                // `UnknownTopic` means that the topic was deleted concurrently.
                 Ok(_) | Err(Error::UnknownTopic { .. }) => {}
                 Err(error) => _ = failed.get_or_insert(error),
             }
@@ -94,7 +96,7 @@ impl Loader for BrokerLoader {
 
 impl Attached for BrokerLoader {
     fn end(&self) {
-        // Relaxed: as in `is_ended`.
+        // Relaxed: the flag only makes `load` return early. The lock in `wait_ended` orders everything else.
         self.is_ended.store(true, Ordering::Relaxed);
     }
 

@@ -12,43 +12,44 @@ use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
 impl Broker {
-    /// Ends the broker and everything made from it: what producers hold back is sent, everything is synced, and the
-    /// directory is left so that the next open has nothing to put right. Waits for that at most `timeout`.
+    /// Closes the broker and every handle created from it, blocking for at most `timeout`. Producers' pending batches
+    /// are appended and all partitions are fsynced, so the next open needs no recovery.
     ///
-    /// From the first moment on, every send and poll is refused with [`Error::Closed`]. When the time is up, or the
-    /// disk fails, nothing that was acked is lost: it is as if the process had ended there.
+    /// As soon as closing starts, every send and poll fails with [`Error::Closed`]. A timeout or disk failure loses no
+    /// acknowledged record: the effect is that of the process exiting at that point.
     ///
     /// # Errors
-    /// [`Error::Timeout`]; [`Error::Fenced`] or [`Error::Io`] if something could not be written; [`Error::Denied`] if
-    /// this handle is in the hands of somebody who may not `Alter` the cluster: the broker is open then.
+    /// - [`Error::Timeout`] if closing takes longer than `timeout`. It continues in the background.
+    /// - [`Error::Fenced`] or [`Error::Io`] if a write failed.
+    /// - [`Error::Denied`] if this handle's principal lacks `Alter` on the cluster. The broker then stays open.
     pub fn close(self, timeout: Duration) -> Result<()> {
         self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
         let closing = self.begin_close();
         let closed = closing.done.wait(Deadline::after(timeout), || closing.outcome.get().cloned());
         closed.unwrap_or_else(|| {
-            let way_out = "what was acked is safe; the rest of the closing goes on behind";
+            let way_out = "acknowledged records are safe, and closing continues in the background";
             Err(Error::Timeout { what: "closing the broker", after: timeout, way_out })
         })
     }
 
-    /// As [`close`](Self::close), for tasks; give it a timeout of the runtime's. Cancelling it leaves the closing to
-    /// go on behind.
+    /// Async variant of [`close`](Self::close). It has no timeout, so use your runtime's. If the future is dropped,
+    /// closing continues in the background.
     ///
     /// # Errors
-    /// As [`close`](Self::close).
+    /// Returns the errors of [`close`](Self::close), except for the timeout.
     pub async fn close_async(self) -> Result<()> {
         self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
         let closing = self.begin_close();
         closing.done.until(|| closing.outcome.get().cloned()).await
     }
 
-    /// Closes in a thread of its own, since the disk takes as long as it takes. Whoever closes another clone meanwhile
-    /// waits for the same closing.
+    /// Starts the shutdown on a background thread, because disk I/O can block indefinitely. Calls on other clones share
+    /// the shutdown that is already running.
     fn begin_close(&self) -> &Arc<Closing> {
         let closing = self.closing.get_or_init(|| {
             let closing = Arc::new(Closing { done: Notify::new(), outcome: OnceLock::new() });
             let (registry, theirs) = (Arc::clone(&self.registry), Arc::clone(&closing));
-            // Release: pairs with the Acquire in `Home::check_open`.
+            // Release: pairs with the Acquire in `BrokerContext::check_open`.
             registry.home().is_closed.store(true, Ordering::Release);
             self.services.stop_services();
             registry.home().housekeeper.end();
@@ -67,7 +68,7 @@ impl Broker {
                 theirs.done.notify_all();
             };
             if self.registry.home().fs.allows_threads() {
-                // Without a thread it is done here: late, but done.
+                // If no thread can be started, close on this thread, even though that may exceed the timeout.
                 let refused = self.registry.home().closer.submit(Box::new(close));
                 refused.err().into_iter().for_each(|close| close());
             } else {
@@ -75,7 +76,8 @@ impl Broker {
             }
             closing
         });
-        // Behind the closing that others may wait for: values' drops and tasks' wakers are strangers' code.
+        // These run user code (destructors of values and task wakers), so they stay outside `get_or_init`, on which
+        // other threads may be blocked.
         self.memory.close();
         self.registry.home().alerts.close();
         closing

@@ -1,4 +1,4 @@
-//! An ACL: one rule that allows or denies somebody an operation on some resources.
+//! Access control list (ACL) entries, which allow or deny a principal an operation on a set of resources.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -7,9 +7,9 @@ use crate::broker::auth::principal::Principal;
 use crate::broker::auth::resource::{Operation, Resource, ResourceKind, ResourcePattern};
 use crate::common::error::{Error, Result};
 
-/// Allows or denies somebody something, as Kafka's ACLs do.
+/// A rule that allows or denies a principal an operation on a set of resources, like a Kafka ACL.
 ///
-/// Of all ACLs that are about what somebody wants to do, one that denies wins; without any, it is denied.
+/// An operation is allowed if at least one matching ACL allows it and no matching ACL denies it.
 ///
 /// ```
 /// use headwater::{Acl, Operation, Principal, Resource};
@@ -17,21 +17,21 @@ use crate::common::error::{Error, Result};
 /// let reads = Acl::allow(alice.clone(), Operation::Read, Resource::topic("orders-").prefixed());
 /// assert_eq!(reads.to_string(), "allow User:alice Read on every topic whose name begins with \"orders-\"");
 ///
-/// let not_from_there = Acl::deny(alice, Operation::All, Resource::topic("*")).only_from([10, 0, 0, 7].into());
+/// let not_from_there = Acl::deny(alice, Operation::All, Resource::topic("*")).from_host([10, 0, 0, 7].into());
 /// assert_eq!(not_from_there.to_string(), "deny User:alice All on every topic from 10.0.0.7");
 /// ```
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[doc(alias = "AclBinding")]
 pub struct Acl {
-    /// The resources that it is about.
+    /// The resources to which the ACL applies.
     pub resource: ResourcePattern,
-    /// Who; [`Principal::everybody`] is everybody.
+    /// The principal to which the ACL applies. [`Principal::wildcard`] matches every principal.
     pub principal: Principal,
-    /// From where; `None` is from everywhere. Callers in this process are at 127.0.0.1.
+    /// The client address to which the ACL applies, or `None` for any address. In-process callers count as 127.0.0.1.
     pub host: Option<IpAddr>,
-    /// What.
+    /// The operation that the ACL allows or denies.
     pub operation: Operation,
-    /// Whether they may.
+    /// Whether the ACL allows or denies the operation.
     pub permission: Permission,
 }
 
@@ -39,54 +39,55 @@ numbered! {
     /// Whether an [`Acl`] allows or denies.
     #[doc(alias = "AclPermissionType")]
     Permission, "permission type":
-    /// It denies, whatever other ACLs allow.
+    /// Denies the operation, even if other ACLs allow it.
     Deny = 2,
-    /// It allows, unless another denies.
+    /// Allows the operation, unless another ACL denies it.
     Allow = 3,
 }
 
 impl Acl {
-    /// Allows it, from everywhere.
+    /// Creates an ACL that allows `principal` to perform `operation` on `resource`, from any host.
     pub fn allow(principal: Principal, operation: Operation, resource: impl Into<ResourcePattern>) -> Self {
         let (resource, host, permission) = (resource.into(), None, Permission::Allow);
         Self { resource, principal, host, operation, permission }
     }
 
-    /// Denies it, from everywhere.
+    /// Creates an ACL that denies `principal` the `operation` on `resource`, from any host.
     pub fn deny(principal: Principal, operation: Operation, resource: impl Into<ResourcePattern>) -> Self {
         Self { permission: Permission::Deny, ..Self::allow(principal, operation, resource) }
     }
 
-    /// The same, but only for those who come from that address.
+    /// Restricts this ACL to clients that connect from `host`.
     pub fn only_from(self, host: IpAddr) -> Self {
         Self { host: Some(host.to_canonical()), ..self }
     }
 
-    /// Refuses one that could never be about anything.
+    /// Validates that the ACL's pattern can match a resource.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`].
+    /// [`Error::InvalidConfig`] if the resource name is empty, or a cluster pattern does not match `kafka-cluster`.
     pub(crate) fn check(&self) -> Result<()> {
         let ResourcePattern { kind, name, .. } = &self.resource;
         let refuse = |limit: &str| {
             Err(Error::InvalidConfig { setting: "resource name", value: format!("{name:?}"), limit: limit.into() })
         };
         if name.is_empty() {
-            return refuse("at least one character is allowed; * stands for all");
+            return refuse("it must not be empty; use * to match all resources");
         }
         if *kind == ResourceKind::Cluster && !self.resource.fits(&Resource::CLUSTER) {
-            return refuse("the only cluster that there is has the name kafka-cluster");
+            return refuse("the cluster resource must be named kafka-cluster");
         }
         Ok(())
     }
 
-    /// Whether it is about this principal at this address.
+    /// Returns whether the ACL applies to `principal` connecting from `host`.
     pub(crate) fn is_about(&self, principal: &Principal, host: IpAddr) -> bool {
         (self.principal == *principal || self.principal.as_str() == "User:*")
             && self.host.is_none_or(|only| only == host)
     }
 
-    /// Whether it is about this operation: one that allows is also about what that implies.
+    /// Returns whether the ACL applies to `operation`. An allow ACL also covers implied operations: `Read` implies
+    /// `Describe`, for example.
     pub(crate) fn covers(&self, operation: Operation) -> bool {
         let implies = || match operation {
             Operation::Describe => {

@@ -1,4 +1,4 @@
-//! The ACLs of a broker, kept so that those about one resource are found without a look at the others.
+//! A broker's ACLs, indexed by resource so that a lookup does not scan them all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -8,21 +8,21 @@ use crate::broker::auth::acl::{Acl, Permission};
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::resource::{NameMatch, Operation, Resource, ResourceKind, ResourcePattern};
 
-/// All ACLs, and what they come to.
+/// A set of ACLs, indexed by resource type, pattern type and name, that evaluates access requests.
 #[derive(Debug, Default)]
 pub(crate) struct Rules {
     by_name: BTreeMap<(ResourceKind, NameMatch), BTreeMap<String, BTreeSet<Acl>>>,
 }
 
 impl Rules {
-    /// Adds one; nothing changes if it is there.
+    /// Adds an ACL. A duplicate is ignored.
     pub(crate) fn insert(&mut self, acl: Acl) {
         let ResourcePattern { kind, matches, name } = &acl.resource;
         let of_kind = self.by_name.entry((*kind, *matches)).or_default();
         of_kind.entry(name.clone()).or_default().insert(acl);
     }
 
-    /// Takes one out, if it is there.
+    /// Removes an ACL, if it is present.
     pub(crate) fn remove(&mut self, acl: &Acl) {
         let ResourcePattern { kind, matches, name } = &acl.resource;
         let Some(of_kind) = self.by_name.get_mut(&(*kind, *matches)) else { return };
@@ -33,24 +33,22 @@ impl Rules {
         }
     }
 
-    /// Whether there is this one.
     pub(crate) fn contains(&self, acl: &Acl) -> bool {
         let ResourcePattern { kind, matches, name } = &acl.resource;
         let of_name = self.by_name.get(&(*kind, *matches)).and_then(|of_kind| of_kind.get(name));
         of_name.is_some_and(|of_name| of_name.contains(acl))
     }
 
-    /// How many there are.
     pub(crate) fn len(&self) -> usize {
         self.by_name.values().flat_map(BTreeMap::values).map(BTreeSet::len).sum()
     }
 
-    /// All of them, by resource.
+    /// Iterates over all ACLs, ordered by resource.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Acl> {
         self.by_name.values().flat_map(BTreeMap::values).flatten()
     }
 
-    /// Whether somebody may do that: some ACL allows it, and none denies it.
+    /// Returns whether at least one ACL allows the principal the operation on `resource`, and none denies it.
     pub(crate) fn allow(
         &self,
         (principal, host): (&Principal, IpAddr),
@@ -67,8 +65,8 @@ impl Rules {
         is_allowed
     }
 
-    /// Whether there can be a resource of that kind with which somebody may do that: some ACL allows it, and none
-    /// denies it for everything that the first is about.
+    /// Returns whether the principal may perform `operation` on at least one possible resource of `kind`. That is the
+    /// case if an allow ACL exists whose pattern is not fully covered by a deny ACL.
     pub(crate) fn allow_any(
         &self,
         (principal, host): (&Principal, IpAddr),
@@ -91,9 +89,9 @@ impl Rules {
     }
 }
 
-/// What lies under the beginnings of a name, the longest first.
+/// Iterates over the values whose keys are prefixes of `name`, longest prefix first.
 fn beginnings<'a, T>(table: &'a BTreeMap<String, T>, name: &'a str) -> impl Iterator<Item = &'a T> {
-    // What a beginning that was not found yet is a beginning of, too.
+    // Invariant: every matching key that has not been returned yet is a prefix of `left`.
     let mut left = Some(name);
     std::iter::from_fn(move || {
         loop {
@@ -106,7 +104,7 @@ fn beginnings<'a, T>(table: &'a BTreeMap<String, T>, name: &'a str) -> impl Iter
                 left = shorter.next_back().map(|_| shorter.as_str());
                 return Some(under);
             }
-            // Every beginning that is left lies before `found` in the order of names, so `found` begins with it, too.
+            // Every remaining match sorts before `found`, so it is also a prefix of `found`.
             left = Some(&longest[..shared]);
         }
     })

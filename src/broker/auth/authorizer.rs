@@ -1,4 +1,4 @@
-//! The guard of a broker: whom it asks before somebody may do something.
+//! Authorization decisions, based on super users and on either the ACLs or a custom [`Authorizer`].
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -14,31 +14,34 @@ use crate::platform::sync::{AtomicU64, Ordering};
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
-/// What somebody is about to do.
+/// An operation that a principal is attempting, as passed to an [`Authorizer`].
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Action<'a> {
-    /// Who.
+    /// The principal that is attempting the operation.
     pub principal: &'a Principal,
-    /// From where; callers in this process are at 127.0.0.1.
+    /// The client's address. In-process callers count as 127.0.0.1.
     pub host: IpAddr,
-    /// What.
+    /// The operation to authorize.
     pub operation: Operation,
-    /// With what.
+    /// The resource that the operation acts on.
     pub resource: &'a Resource<'a>,
 }
 
-/// Says who may do what, instead of the broker's [ACLs](crate::Acl).
+/// A custom access policy that replaces the broker's [ACLs](crate::Acl).
 ///
-/// It is asked when a handle is made, and again by open handles once its [version](Self::version) is another one. It is
-/// not asked about the program itself, nor about [super users](crate::BrokerBuilder::super_users). It is called by
-/// whoever acts, with no lock held, and should be quick. Whoever may `Read`, `Write`, `Delete` or `Alter` something
-/// should be allowed to `Describe` it; a Kafka producer asks for `IdempotentWrite` on the cluster besides.
+/// The broker calls the authorizer when a handle is created. Open handles call it again after its
+/// [version](Self::version) changes. It is never called for the application itself or for [super
+/// users](crate::BrokerBuilder::super_users). It runs on the caller's thread with no lock held, and should return
+/// quickly.
+///
+/// A principal that may `Read`, `Write`, `Delete` or `Alter` a resource should also be allowed to `Describe` it. Kafka
+/// producers additionally request `IdempotentWrite` on the cluster.
 ///
 /// ```
 /// use headwater::{Action, Authorizer, Broker, Principal};
 ///
-/// /// Everybody has the topics whose names begin with theirs.
+/// /// Gives each user the resources whose names start with the user's name and a dot.
 /// #[derive(Debug)]
 /// struct Own;
 ///
@@ -57,44 +60,46 @@ pub struct Action<'a> {
 /// # }
 /// ```
 pub trait Authorizer: Send + Sync + fmt::Debug + 'static {
-    /// Whether it may be done.
+    /// Returns whether `action` is allowed.
     fn allows(&self, action: &Action<'_>) -> bool;
 
-    /// A number that is another one whenever an answer may be. It is read by every call on every open handle. Default:
-    /// always the same, so that handles keep what they were allowed when they were made.
+    /// Returns a number that must change whenever the result of [`allows`](Self::allows) may have changed. Every call
+    /// on an open handle reads it. The default is constant, so handles keep the permissions that they had when they
+    /// were created.
     fn version(&self) -> u64 {
         0
     }
 }
 
-/// Whom a broker asks.
+/// A broker's authorization state: super users, the optional custom authorizer, and the ACLs.
 #[derive(Debug)]
 pub(crate) struct Guard {
     super_users: BTreeSet<Principal>,
     authorizer: Option<Arc<dyn Authorizer>>,
-    /// Nothing else is done while it is locked.
+    /// The ACLs. No other lock is taken and no I/O runs while this lock is held.
     rules: RwLock<Rules>,
-    /// How often an answer has become another, and in its lowest bits [`ON`] and [`DOUBT`]. Written under the lock.
+    /// A change counter, with the flags [`ON`] and [`STALE`] in its two lowest bits. Written only under the `rules`
+    /// write lock.
     version: AtomicU64,
-    /// News when there is no doubt any more.
+    /// Notified when the [`STALE`] flag is updated.
     is_sure: Notify,
 }
 
-/// There are rules to be kept; without it everything is allowed.
+/// Flag: ACLs are enforced. Without it, every operation is allowed.
 const ON: u64 = 1;
-/// Other hosts may have changed the rules, and this one has not heard of it: nothing is allowed but to super users.
+/// Flag: this node may have missed ACL changes in the cluster, so only super users are allowed.
 const DOUBT: u64 = 2;
 const CHANGE: u64 = 4;
 
 impl Guard {
-    /// A guard who knows no rules yet.
+    /// Creates the authorization state, with no ACLs.
     pub(crate) fn new(spec: GuardSpec) -> Self {
         let GuardSpec { super_users, authorizer, strictness } = spec;
         let version = AtomicU64::new(if strictness == Strictness::FromTheStart { ON } else { 0 });
         Self { super_users, authorizer, rules: RwLock::default(), version, is_sure: Notify::new() }
     }
 
-    /// Whether it may be done.
+    /// Returns whether `action` is allowed.
     pub(crate) fn allows(&self, action: &Action<'_>) -> bool {
         let Action { principal, host, operation, resource } = *action;
         match &self.authorizer {
@@ -108,7 +113,8 @@ impl Guard {
         }
     }
 
-    /// Whether it may be done with anything of a kind. Nobody can ask an authorizer of the program's own that.
+    /// Returns whether the principal may perform `operation` on at least one resource of `kind`. A custom authorizer
+    /// cannot answer this, so with one installed only super users get `true`.
     pub(crate) fn allows_any(
         &self,
         principal: &Principal,
@@ -125,56 +131,60 @@ impl Guard {
                 }
     }
 
-    /// Whether they may do everything, whatever the rules are.
+    /// Returns whether `principal` is a super user.
     pub(crate) fn is_super(&self, principal: &Principal) -> bool {
         self.super_users.contains(principal)
     }
 
-    /// Whether they may change who may do what, if they may `Alter` the cluster. As long as everybody may do that, only
-    /// super users: whoever came first could lock out the rest, or become them.
+    /// Returns whether a principal that has `Alter` on the cluster may also change access settings. While authorization
+    /// is off, every principal has `Alter`, so only super users may. Otherwise the first client could lock out or
+    /// impersonate the others.
     pub(crate) fn may_govern(&self, principal: &Principal) -> bool {
         self.is_on() || self.is_super(principal)
     }
 
-    /// Whether they may change how a user logs in, if they may `Alter` the cluster. Whoever has a super user's password is
-    /// one. Where there are none, nobody has more to lose than everybody may do.
+    /// Returns whether a principal that has `Alter` on the cluster may also change the credentials of `user`.
+    ///
+    /// Only a super user may change a super user's credentials, because the password grants that status. While
+    /// authorization is off, only super users may change any credentials, unless there are none: then no account has
+    /// extra privileges to protect.
     pub(crate) fn may_alter_user(&self, principal: &Principal, user: &Principal) -> bool {
         let may_any = self.super_users.is_empty() || self.may_govern(principal);
         may_any && (!self.is_super(user) || self.is_super(principal))
     }
 
-    /// Whether the ACLs do not count.
+    /// Returns whether a custom authorizer replaces the ACLs.
     pub(crate) fn has_authorizer(&self) -> bool {
         self.authorizer.is_some()
     }
 
-    /// Whether anybody is asked about anything.
+    /// Returns whether authorization is enforced, by ACLs or by a custom authorizer.
     pub(crate) fn is_on(&self) -> bool {
         self.authorizer.is_some() || self.state().0
     }
 
-    /// Whether there are rules to be kept, and whether they may be others by now.
+    /// Returns the `ON` and `STALE` flags, in that order.
     fn state(&self) -> (bool, bool) {
-        // Relaxed: a change is seen by those who have heard of it, for then it lies before their load.
+        // Relaxed: if a change happens before this call, coherence guarantees that the load sees it.
         let version = self.version.load(Ordering::Relaxed);
         (version & ON != 0, version & DOUBT != 0)
     }
 
-    /// Whether nothing is allowed since the ACLs may be others by now.
+    /// Returns whether requests are denied because the ACLs may be stale. Always `false` with a custom authorizer.
     pub(crate) fn doubts(&self) -> bool {
         self.authorizer.is_none() && self.is_in_doubt()
     }
 
-    /// Whether other hosts may have changed the rules, and who there is, since this one has last heard of them.
+    /// Returns whether this node may have missed changes to the cluster's ACLs or users.
     pub(crate) fn is_in_doubt(&self) -> bool {
         self.state().1
     }
 
-    /// Says whether it is so from now on.
+    /// Sets or clears the `STALE` flag, makes open handles reauthorize, and wakes the waiters.
     pub(crate) fn set_doubt(&self, is_in_doubt: bool) {
         {
             let _order = self.rules.write();
-            // Relaxed, twice: as in `change`.
+            // Relaxed, twice: the write lock serializes all updates of `version`.
             let version = self.version.load(Ordering::Relaxed);
             let kept = version & !DOUBT | if is_in_doubt { DOUBT } else { 0 };
             self.version.store(kept.wrapping_add(CHANGE), Ordering::Relaxed);
@@ -182,49 +192,49 @@ impl Guard {
         self.is_sure.notify_all();
     }
 
-    /// Waits until there is no doubt; whether there is none.
+    /// Blocks until the ACLs are known to be current. Returns `false` if the deadline passes first.
     pub(crate) fn wait_sure(&self, deadline: Deadline) -> bool {
         self.is_sure.wait(deadline, || (!self.doubts()).then_some(())).is_some()
     }
 
-    /// A number that is another one whenever an answer may be.
+    /// Returns a number that changes whenever an authorization result may have changed.
     pub(crate) fn version(&self) -> u64 {
         match &self.authorizer {
             Some(authorizer) => authorizer.version(),
-            // Relaxed: whoever sees the new number asks under the lock, under which it was written.
+            // Relaxed: a thread that sees the new version then reads the ACLs under the lock that the writer held.
             None => self.version.load(Ordering::Relaxed),
         }
     }
 
-    /// Changes the rules, at once for everybody.
+    /// Changes the ACLs atomically and turns enforcement on. Open handles reauthorize on their next call.
     pub(crate) fn change(&self, change: impl FnOnce(&mut Rules)) {
         let mut rules = self.rules.write();
         change(&mut rules);
-        // Relaxed: as in `version`; it is written under the lock alone.
+        // Relaxed: the write lock serializes all updates, and readers of the ACLs synchronize through that lock.
         let version = self.version.load(Ordering::Relaxed);
         self.version.store(version.wrapping_add(CHANGE) | ON, Ordering::Relaxed);
     }
 
-    /// Looks at the rules.
+    /// Calls `look` with the ACLs, under the read lock.
     pub(crate) fn with_rules<R>(&self, look: impl FnOnce(&Rules) -> R) -> R {
         look(&self.rules.read())
     }
 }
 
-/// How a broker is guarded: what its ACLs cannot change.
+/// Authorization settings that are fixed when the broker opens.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct GuardSpec {
-    /// Who may do everything.
+    /// Principals that bypass authorization.
     pub(crate) super_users: BTreeSet<Principal>,
-    /// Who is asked instead of the ACLs.
+    /// Custom authorizer that replaces the ACLs.
     pub(crate) authorizer: Option<Arc<dyn Authorizer>>,
     pub(crate) strictness: Strictness,
 }
 
-/// From when on a broker without an authorizer of its own denies what no ACL allows.
+/// The point at which a broker without a custom authorizer starts to deny operations that no ACL allows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum Strictness {
-    /// As soon as there has ever been an ACL.
+    /// Once the first ACL has been added, even if it is removed later.
     #[default]
     WithTheFirstRule,
     FromTheStart,
@@ -244,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_authorizer_cannot_be_asked_is_allowed_to_nobody_but_super_users() {
+    fn allows_any_with_custom_authorizer_admits_only_super_users() {
         let (root, other) = (Principal::user("root"), Principal::user("other"));
         let (super_users, authorizer) = (BTreeSet::from([root.clone()]), Some(Arc::new(Nobody) as _));
         let guard = Guard::new(GuardSpec { super_users, authorizer, ..GuardSpec::default() });

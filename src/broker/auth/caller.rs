@@ -1,4 +1,4 @@
-//! The caller: in whose name a handle acts, and what it was permitted.
+//! The identity behind a handle, and the handle's cached authorization.
 
 use std::fmt::Display;
 use std::net::{IpAddr, Ipv4Addr};
@@ -11,7 +11,7 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::{Error, Result};
 use crate::platform::sync::{AtomicU64, Ordering};
 
-/// In whose name something is done: the program's own, which may do everything, or somebody's.
+/// The identity behind an operation: a principal, or `None` for the application itself, which has full access.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Caller(Option<Arc<Somebody>>);
 
@@ -23,41 +23,41 @@ struct Somebody {
 }
 
 impl Caller {
-    /// Somebody in this process.
+    /// Creates an in-process caller, whose address is 127.0.0.1.
     pub(crate) fn here(principal: Principal, guard: Arc<Guard>) -> Self {
         Self::at(principal, Ipv4Addr::LOCALHOST.into(), guard)
     }
 
-    /// Somebody at an address.
+    /// Creates a caller that connects from `host`.
     pub(crate) fn at(principal: Principal, host: IpAddr, guard: Arc<Guard>) -> Self {
         Self(Some(Arc::new(Somebody { principal, host: host.to_canonical(), guard })))
     }
 
-    /// Who it is; `None` for the program.
+    /// Returns the caller's principal, or `None` for the application itself.
     pub(crate) fn principal(&self) -> Option<&Principal> {
         self.0.as_ref().map(|somebody| &somebody.principal)
     }
 
-    /// Whether they may do that.
+    /// Returns whether the caller may perform `operation` on `resource`.
     pub(crate) fn may(&self, operation: Operation, resource: &Resource<'_>) -> bool {
         self.0.as_ref().is_none_or(|somebody| somebody.may(operation, resource))
     }
 
-    /// Whether there is anything of a kind with which they may do that.
+    /// Returns whether the caller may perform `operation` on at least one resource of `kind`.
     pub(crate) fn may_with_any(&self, operation: Operation, kind: ResourceKind) -> bool {
         let may = |Somebody { principal, host, guard }: &Somebody| guard.allows_any(principal, *host, operation, kind);
         self.0.as_deref().is_none_or(may)
     }
 
-    /// Refuses what they may not do.
+    /// Checks that the caller may perform `operation` on `resource`.
     ///
     /// # Errors
-    /// [`Error::Denied`].
+    /// [`Error::Denied`], or [`Error::OutOfTouch`] if this node's ACLs may be stale.
     pub(crate) fn check(&self, operation: Operation, resource: &Resource<'_>) -> Result<()> {
         self.0.as_ref().map_or(Ok(()), |somebody| somebody.check(operation, resource))
     }
 
-    /// Refuses whoever may not change how a user logs in.
+    /// Checks that the caller may change the credentials of the user `name`.
     ///
     /// # Errors
     /// [`Error::Denied`].
@@ -72,19 +72,19 @@ impl Caller {
         }
     }
 
-    /// A number that is another one whenever they may do something else.
+    /// Returns a number that changes whenever the caller's permissions may have changed.
     pub(crate) fn version(&self) -> u64 {
         self.0.as_ref().map_or(0, |somebody| somebody.guard.version())
     }
 
-    /// The permission for all of that, to be kept with what it was given for.
+    /// Authorizes all operations in `wants`, and returns a cached result for a handle to keep and recheck.
     ///
     /// # Errors
     /// [`Error::Denied`].
     pub(crate) fn permit<'a>(&self, wants: impl IntoIterator<Item = (Operation, Resource<'a>)>) -> Result<Permit> {
         let Some(somebody) = &self.0 else { return Ok(Permit(None)) };
         let wants = wants.into_iter().map(|(operation, resource)| (operation, resource.into_owned())).collect();
-        // Before the answer: if that changes meanwhile it is asked for again.
+        // Read the version before authorizing, so that a concurrent ACL change triggers a recheck.
         let seen = AtomicU64::new(somebody.guard.version());
         let given = Given { to: Arc::clone(somebody), wants, seen };
         given.ask()?;
@@ -117,8 +117,8 @@ impl Somebody {
     }
 }
 
-/// What a handle was permitted when it was made. It holds for as long as nobody has changed the rules; then they are
-/// asked again. The program itself needs none, and nothing is looked up for it.
+/// The authorization that a handle got when it was created. It is rechecked only after the ACLs or the authorizer's
+/// version change. For the application itself it is empty, and no check runs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Permit(Option<Arc<Given>>);
 
@@ -126,12 +126,12 @@ pub(crate) struct Permit(Option<Arc<Given>>);
 struct Given {
     to: Arc<Somebody>,
     wants: Vec<(Operation, Resource<'static>)>,
-    /// The guard's version when this was last permitted.
+    /// The access control version at the last successful check.
     seen: AtomicU64,
 }
 
 impl Permit {
-    /// Refuses once it is permitted no more.
+    /// Checks that the handle's operations are still allowed.
     ///
     /// # Errors
     /// [`Error::Denied`].
@@ -144,7 +144,7 @@ impl Permit {
 impl Given {
     fn check(&self) -> Result<()> {
         let version = self.to.guard.version();
-        // Relaxed, twice: it says only which rules were asked, which have their own lock.
+        // Relaxed, twice: `seen` only records which version was checked. The ACLs have their own lock.
         if self.seen.load(Ordering::Relaxed) != version {
             self.ask()?;
             self.seen.store(version, Ordering::Relaxed);

@@ -1,7 +1,7 @@
-//! Permissions: who may do what with which topic, group or transactional id, and who says so.
+//! Authorization and quotas for topics, groups, transactional IDs and the cluster.
 //!
-//! The program that opened a broker may do everything, and is never asked. Everybody else has a [`Principal`], and a
-//! [`Caller`](caller::Caller) stands for them in whatever they are handed: see
+//! The application that opened a broker has full access and is never checked. Every other user has a [`Principal`],
+//! which a [`Caller`](caller::Caller) carries in each of that user's handles. See
 //! [`Broker::as_principal`](crate::Broker::as_principal).
 
 #[macro_use]

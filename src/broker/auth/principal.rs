@@ -1,4 +1,4 @@
-//! A principal: who somebody is, for permissions and quotas.
+//! Principals: the identities to which ACLs and quotas apply.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::common::error::{Error, Result};
 
-/// Who somebody is, as Kafka writes it: a kind and a name, `User:alice`.
+/// An identity for ACLs and quotas, in Kafka's `type:name` form, such as `User:alice`.
 ///
 /// ```
 /// use headwater::Principal;
@@ -15,43 +15,45 @@ use crate::common::error::{Error, Result};
 /// assert_eq!((alice.kind(), alice.name()), ("User", "alice"));
 ///
 /// let refusal = "alice".parse::<Principal>().unwrap_err();
-/// assert_eq!(refusal.to_string(), "principal = alice is refused: a kind and a name are allowed, as in User:alice");
+/// assert_eq!(refusal.to_string(), "principal = alice is rejected: it must be type:name, as in User:alice");
 /// # Ok::<(), headwater::Error>(())
 /// ```
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[doc(alias = "KafkaPrincipal")]
 pub struct Principal {
-    /// `kind:name`; only the name may have further colons.
+    /// The text `kind:name`. Only the name may contain more colons.
     text: Arc<str>,
 }
 
 impl Principal {
-    /// A user of that name: `User:name`.
+    /// Returns the principal `User:name`.
     pub fn user(name: &str) -> Self {
         Self { text: format!("User:{name}").into() }
     }
 
-    /// Whoever has not said who they are: `User:ANONYMOUS`.
+    /// Returns `User:ANONYMOUS`, the principal of unauthenticated clients.
     pub fn anonymous() -> Self {
         Self::user("ANONYMOUS")
     }
 
-    /// In an [ACL](crate::Acl), everybody: `User:*`. Elsewhere it is a user whose name is an asterisk.
+    /// Returns `User:*`, which matches every principal in an [ACL](crate::Acl). Elsewhere it is an ordinary user named
+    /// `*`.
     pub fn everybody() -> Self {
         Self::user("*")
     }
 
-    /// What stands before the first colon: `User`, unless a program has kinds of its own.
+    /// Returns the principal type, which is the text before the first colon. It is `User` unless the application
+    /// defines other types.
     pub fn kind(&self) -> &str {
         self.text.split_once(':').map_or("", |(kind, _)| kind)
     }
 
-    /// What stands behind it.
+    /// Returns the name, which is the text after the first colon.
     pub fn name(&self) -> &str {
         self.text.split_once(':').map_or("", |(_, name)| name)
     }
 
-    /// Both, as Kafka writes them.
+    /// Returns the full `type:name` text.
     pub fn as_str(&self) -> &str {
         &self.text
     }
@@ -61,14 +63,14 @@ impl FromStr for Principal {
     type Err = Error;
 
     /// # Errors
-    /// [`Error::InvalidConfig`] without a colon, or with nothing before or behind it.
+    /// [`Error::InvalidConfig`] if the text has no colon, or the type or name is empty.
     fn from_str(text: &str) -> Result<Self> {
         match text.split_once(':') {
             Some((kind, name)) if !kind.is_empty() && !name.is_empty() => Ok(Self { text: text.into() }),
             _ => Err(Error::InvalidConfig {
                 setting: "principal",
                 value: text.into(),
-                limit: "a kind and a name are allowed, as in User:alice".into(),
+                limit: "it must be type:name, as in User:alice".into(),
             }),
         }
     }

@@ -1,8 +1,8 @@
-//! Quotas: how much may pass in a second, and how long whoever had more has to wait.
+//! Quotas: per-second rate limits, and the throttle time of callers that exceed them.
 //!
-//! What is too much is let through and has to be made good: a record that is larger than what a second allows would
-//! otherwise never pass. A [`Bucket`] is the moment at which everything that it let through is made good. While that
-//! lies ahead nothing more passes; who was idle may have up to a second's worth at once.
+//! An operation that exceeds the quota is admitted, and later operations are throttled until the excess is paid off.
+//! Otherwise a record larger than one second's quota could never be sent. A [`RateLimiter`] stores the time at which
+//! its usage is paid off, and admits nothing before that time. An idle caller can burst up to one second's quota.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -18,7 +18,7 @@ use crate::platform::sync::{AtomicU64, Ordering};
 use crate::platform::time::{Clock, Deadline, Watcher};
 use crate::ring::Notify;
 
-/// How much may pass in a second; what is `None` has no limit, and of what is 0 nothing passes.
+/// Per-second rate limits. `None` means unlimited, and a limit of 0 rejects everything.
 ///
 /// ```
 /// use headwater::{Broker, Principal, Quota, QuotaEntity};
@@ -29,31 +29,33 @@ use crate::ring::Notify;
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Quota {
-    /// Bytes of records that are sent, as they are encoded.
+    /// Limit on produced bytes per second, measured as encoded records.
     #[doc(alias = "producer_byte_rate")]
     pub produce_bytes: Option<u64>,
-    /// Bytes of batches that are read.
+    /// Limit on fetched bytes per second, measured as whole batches.
     #[doc(alias = "consumer_byte_rate")]
     pub fetch_bytes: Option<u64>,
-    /// Requests of Kafka clients, of whatever kind; calls in this process are none. At least 1.
+    /// Limit on Kafka requests of any type per second. In-process calls do not count. Must be at least 1.
     pub requests: Option<u64>,
 }
 
-/// Whom a [`Quota`] is for. `None` is each that has no quota of its own, and each for itself.
+/// The principal, client ID or topic to which a [`Quota`] applies. `None` sets a default, which applies separately to
+/// each entity that has no quota of its own.
 ///
-/// For a client the first that says something counts: its principal and its client id together, where the principal is
-/// named before the client id is; then the principal; then the client id. What a topic may have counts besides, also
-/// for the program itself, which has no principal. Callers in this process have an empty client id.
+/// For a client, the most specific quota that sets a limit applies, in Kafka's order: the named principal (with the
+/// named client ID, the default client ID, then alone), the default principal (in the same three forms), the named
+/// client ID, and the default client ID. A topic's quota applies in addition, even to the application itself, which has
+/// no principal. In-process callers have an empty client ID.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[doc(alias = "ClientQuotaEntity")]
 pub enum QuotaEntity {
-    /// All that a principal does, over all its connections and handles.
+    /// All traffic of a principal, across its connections and handles.
     Principal(Option<Principal>),
-    /// All clients that call themselves so.
+    /// All clients with this client ID.
     Client(Option<String>),
-    /// All clients of a principal that call themselves so.
+    /// All clients that have both this principal and this client ID.
     PrincipalClient(Option<Principal>, Option<String>),
-    /// All that is done with a topic, by whomever.
+    /// All traffic of a topic, from any caller.
     Topic(Option<TopicName>),
 }
 
@@ -74,7 +76,7 @@ impl fmt::Display for QuotaEntity {
     }
 }
 
-/// What is counted.
+/// The quantity that a quota limits.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Measure {
     Produce,
@@ -100,15 +102,15 @@ impl Measure {
     }
 }
 
-/// The quotas of a broker, and who has used up how much of theirs.
+/// A broker's quotas and the current usage of each.
 #[derive(Debug)]
 pub(crate) struct Limiter {
     clock: Clock,
-    /// How often the quotas were changed; 0 while there was never one.
+    /// Number of quota changes so far. It is 0 if no quota was ever set.
     version: AtomicU64,
-    /// Nothing else is done while it is locked.
+    /// Quotas and rate limiters. No other lock is taken and no I/O runs while this lock is held.
     state: Mutex<State>,
-    /// Whenever somebody who waits may go on.
+    /// Notified when throttled callers should check again whether they can continue.
     news: Notify,
 }
 
@@ -116,11 +118,11 @@ pub(crate) struct Limiter {
 struct State {
     quotas: BTreeMap<QuotaEntity, Quota>,
     buckets: HashMap<(Measure, QuotaEntity), Arc<Bucket>>,
-    /// With so many buckets, those that nobody needs are let go.
+    /// Number of rate limiters at which the unused ones are removed.
     buckets_max: usize,
 }
 
-/// Buckets that are kept before anybody looks whether they are needed.
+/// Number of rate limiters that can be added, beyond twice the live ones, before the next cleanup.
 const BUCKETS_SPARE: usize = 1024;
 
 impl Limiter {
@@ -128,39 +130,40 @@ impl Limiter {
         Self { clock, version: AtomicU64::new(0), state: Mutex::default(), news: Notify::new() }
     }
 
-    /// Whether there has ever been a quota.
+    /// Returns whether a quota has ever been set.
     pub(crate) fn is_on(&self) -> bool {
         self.version() != 0
     }
 
     fn version(&self) -> u64 {
-        // Relaxed: whoever sees the new number looks under the lock, under which it was written.
+        // Relaxed: a thread that sees the new version then reads the quotas under the lock that the writer held.
         self.version.load(Ordering::Relaxed)
     }
 
-    /// News for those who wait: quotas were changed, or somebody's time may have come.
+    /// Returns the notifier that wakes throttled callers when quotas change, a manual clock advances or the broker
+    /// closes.
     pub(crate) fn news(&self) -> &Notify {
         &self.news
     }
 
-    /// Changes the quotas, at once for everybody. What anybody had used up is forgotten.
+    /// Changes the quotas atomically, resets all usage and wakes throttled callers.
     pub(crate) fn change(&self, change: impl FnOnce(&mut BTreeMap<QuotaEntity, Quota>)) {
         {
             let mut state = self.state.lock();
             change(&mut state.quotas);
             state.buckets.clear();
-            // Relaxed: as in `version`.
+            // Relaxed: readers of the quotas synchronize through the lock, which is held here.
             self.version.fetch_add(1, Ordering::Relaxed);
         }
         self.news.notify_all();
     }
 
-    /// Looks at the quotas.
+    /// Calls `look` with the quotas, under the lock.
     pub(crate) fn with_quotas<R>(&self, look: impl FnOnce(&BTreeMap<QuotaEntity, Quota>) -> R) -> R {
         look(&self.state.lock().quotas)
     }
 
-    /// So that a time before the start is one, too.
+    /// Returns the uptime plus `BURST`, so that a full burst is available right after startup.
     fn now(&self) -> Duration {
         self.clock.uptime().saturating_add(BURST)
     }
@@ -173,7 +176,7 @@ impl Watcher for Limiter {
 }
 
 impl State {
-    /// What limits this: the first quota that says something about who does it, and that of the topic.
+    /// Returns the rate limiters that apply: one for the client's most specific quota, and one for the topic's quota.
     fn buckets(
         &mut self,
         measure: Measure,
@@ -189,7 +192,8 @@ impl State {
         who.into_iter().chain(topic).map(|(pays, per_second)| self.bucket(measure, pays, per_second, now)).collect()
     }
 
-    /// Who pays, and how much it may have: `candidates` are the quotas that may say so, each with who pays then.
+    /// Returns the entity to charge and its limit, from the first candidate that has a limit for `measure`. Each
+    /// candidate is a pair of the entity to look up and the entity to charge.
     fn first(
         &self,
         measure: Measure,
@@ -200,7 +204,7 @@ impl State {
 
     fn bucket(&mut self, measure: Measure, pays: QuotaEntity, per_second: u64, now: Duration) -> Arc<Bucket> {
         if self.buckets.len() >= self.buckets_max {
-            // What somebody has used up is not to be had anew by going and coming back.
+            // Keep limiters that are still throttling, so that a client cannot reset its usage by reconnecting.
             self.buckets.retain(|_, bucket| Arc::strong_count(bucket) > 1 || !bucket.left(now).is_zero());
             self.buckets_max = 2 * self.buckets.len() + BUCKETS_SPARE;
         }
@@ -209,7 +213,7 @@ impl State {
     }
 }
 
-/// Who uses something up.
+/// The principal and client ID to which usage is charged.
 #[derive(Clone, Debug)]
 pub(crate) struct Payer {
     pub(crate) principal: Principal,
@@ -217,7 +221,8 @@ pub(crate) struct Payer {
 }
 
 impl Payer {
-    /// The quotas that may be for it, in the order in which they count, as in Kafka, each with who pays then.
+    /// Returns the quota entities that can apply to this client, in Kafka's order of precedence. Each is paired with
+    /// the entity to charge if it applies.
     fn candidates(&self) -> [(QuotaEntity, QuotaEntity); 8] {
         use QuotaEntity::{Client, Principal, PrincipalClient};
         let (who, name) = (Some(self.principal.clone()), Some(self.client.to_string()));
@@ -236,23 +241,23 @@ impl Payer {
     }
 }
 
-/// What one of those who pay has used up of one measure.
+/// One entity's usage of one quota type.
 #[derive(Debug)]
 struct Bucket {
     pays: QuotaEntity,
     measure: Measure,
     per_second: u64,
-    /// When all that passed is made good, in ns of the limiter's clock.
+    /// Time at which throttling ends, in nanoseconds on the quota manager's clock.
     good_at: AtomicU64,
 }
 
-/// What whoever was idle may have at once: as much as passes in this time.
+/// Burst allowance: an idle caller can use this much time's worth of quota at once.
 const BURST: Duration = Duration::from_secs(1);
 
 impl Bucket {
-    /// How long nothing passes.
+    /// Returns the remaining throttle time.
     fn left(&self, now: Duration) -> Duration {
-        // Relaxed: a sum orders nothing but itself.
+        // Relaxed: the value publishes no other data.
         Duration::from_nanos(self.good_at.load(Ordering::Relaxed)).saturating_sub(now)
     }
 
@@ -261,21 +266,21 @@ impl Bucket {
         let cost = u64::try_from(cost).unwrap_or(u64::MAX);
         let idle_since = u64::try_from(now.saturating_sub(BURST).as_nanos()).unwrap_or(u64::MAX);
         let charged = |good_at: u64| Some(good_at.max(idle_since).saturating_add(cost));
-        // Relaxed, twice: as in `left`.
+        // Relaxed, twice: the value publishes no other data.
         let _ = self.good_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, charged);
     }
 }
 
-/// Counts what somebody sends or reads, and says when they may go on. Where there has never been a quota it costs one
-/// load.
+/// Charges one caller's traffic to its quotas and computes its throttle time. If no quota was ever set, a check costs
+/// one atomic load.
 #[derive(Clone, Debug)]
 pub(crate) struct Meter {
     limiter: Arc<Limiter>,
     measure: Measure,
-    /// `None` for the program itself.
+    /// The client to charge, or `None` for the application itself.
     payer: Option<Payer>,
     topic: Option<TopicName>,
-    /// The limiter's version when the buckets were looked up.
+    /// The quota manager's version when `buckets` was looked up.
     seen: u64,
     buckets: Vec<Arc<Bucket>>,
 }
@@ -290,10 +295,11 @@ impl Meter {
         Self { limiter: Arc::clone(limiter), measure, payer, topic, seen: 0, buckets: Vec::new() }
     }
 
-    /// How long nothing may pass: no time at all, mostly.
+    /// Returns the remaining throttle time, which is usually zero. Looks up the rate limiters again if the quotas have
+    /// changed.
     ///
     /// # Errors
-    /// [`Error::NoQuota`] if nothing ever may.
+    /// [`Error::NoQuota`] if a quota that applies is zero.
     pub(crate) fn left(&mut self) -> Result<Duration> {
         let version = self.limiter.version();
         if self.seen != version {
@@ -308,7 +314,7 @@ impl Meter {
         Ok(self.slowest().map_or(Duration::ZERO, |(left, _)| left))
     }
 
-    /// The bucket that takes longest to be made good.
+    /// Returns the longest remaining throttle time and its rate limiter.
     fn slowest(&self) -> Option<(Duration, &Bucket)> {
         if self.buckets.is_empty() {
             return None;
@@ -317,13 +323,14 @@ impl Meter {
         self.buckets.iter().map(|bucket| (bucket.left(now), &**bucket)).max_by_key(|(left, _)| *left)
     }
 
-    /// How long nothing may pass, as far as this has looked: no time where the quotas have changed since.
+    /// Returns the remaining throttle time of the cached rate limiters, or zero if the quotas have changed since the
+    /// lookup.
     pub(crate) fn left_as_seen(&self) -> Duration {
         let is_current = self.seen == self.limiter.version();
         self.slowest().filter(|_| is_current).map_or(Duration::ZERO, |(left, _)| left)
     }
 
-    /// Counts something that passes.
+    /// Charges `amount` to the cached rate limiters.
     pub(crate) fn charge(&self, amount: usize) {
         if !self.buckets.is_empty() {
             let now = self.limiter.now();
@@ -331,10 +338,11 @@ impl Meter {
         }
     }
 
-    /// Counts something that is to pass, as soon as it may.
+    /// Waits until the caller is not throttled, then charges `amount`.
     ///
     /// # Errors
-    /// [`Error::Throttled`] for those who do not wait, [`Error::NoQuota`], and what `check_open` says while this waits.
+    /// [`Error::Throttled`] instead of waiting if `on_throttle` is `Refuse`, [`Error::NoQuota`] if the quota is zero,
+    /// and any error that `check_open` returns during the wait.
     pub(crate) fn pass(
         &mut self,
         amount: impl FnOnce() -> usize,
@@ -360,12 +368,12 @@ impl Meter {
     }
 
     fn throttled(&self) -> Error {
-        let (retry_after, bucket) = self.slowest().expect("only a bucket makes anybody wait");
+        let (retry_after, bucket) = self.slowest().expect("a throttled meter has a rate limiter");
         let (who, what) = (bucket.pays.to_string(), bucket.measure.in_words());
         Error::Throttled { who, what, per_second: bucket.per_second, retry_after }
     }
 
-    /// Whose news to listen to while nothing may pass.
+    /// Returns the quota manager, whose notifier a throttled caller waits on.
     pub(crate) fn limiter(&self) -> &Arc<Limiter> {
         &self.limiter
     }
@@ -394,26 +402,30 @@ mod tests {
     }
 
     #[test]
-    fn who_was_idle_has_a_second_s_worth_and_then_waits_for_what_was_too_much() {
+    fn idle_caller_bursts_one_second_then_is_throttled() {
         let (clock, limiter) = limiter(&[(QuotaEntity::Principal(None), 100)]);
         let mut meter = meter(&limiter, "alice", "", "t");
-        assert_eq!(meter.left().expect("some pass"), Duration::ZERO);
+        assert_eq!(meter.left().expect("the quota is not zero"), Duration::ZERO);
         meter.charge(100);
-        assert_eq!(meter.left().expect("some pass"), Duration::ZERO, "what a second allows");
+        assert_eq!(meter.left().expect("the quota is not zero"), Duration::ZERO, "one second's quota is not throttled");
         meter.charge(250);
-        assert_eq!(meter.left().expect("some pass"), Duration::from_millis(2500));
+        assert_eq!(meter.left().expect("the quota is not zero"), Duration::from_millis(2500));
         clock.advance(Duration::from_secs(2));
-        assert_eq!(meter.left().expect("some pass"), Duration::from_millis(500));
+        assert_eq!(meter.left().expect("the quota is not zero"), Duration::from_millis(500));
         clock.advance(Duration::from_secs(3600));
         meter.charge(200);
-        assert_eq!(meter.left().expect("some pass"), Duration::from_secs(1), "an hour saves up no more than a second");
+        assert_eq!(
+            meter.left().expect("the quota is not zero"),
+            Duration::from_secs(1),
+            "the burst is capped at one second"
+        );
     }
 
     #[test]
-    fn the_first_quota_that_says_something_counts_and_a_topic_s_besides() {
+    fn most_specific_client_quota_and_topic_quota_apply() {
         use QuotaEntity::{Client, Principal, PrincipalClient, Topic};
         let app = || Some("app".to_owned());
-        // From the last that counts to the first: each new one takes the place of those before.
+        // In order of increasing precedence: each entry overrides the earlier ones.
         let order = [
             Client(None),
             Client(app()),
@@ -428,57 +440,57 @@ mod tests {
             let quotas: Vec<_> = order[..known].iter().cloned().zip((1..).map(|rank| 1000 * rank)).collect();
             let (_, limiter) = limiter(&quotas);
             let mut meter = meter(&limiter, "alice", "app", "t");
-            meter.left().expect("some pass");
+            meter.left().expect("the quota is not zero");
             let per_second: Vec<u64> = meter.buckets.iter().map(|bucket| bucket.per_second).collect();
             assert_eq!(per_second, [1000 * known as u64], "with {}", order[known - 1]);
         }
         let (_, limiter) = limiter(&[(Principal(alice()), 5), (Topic(None), 7)]);
         let mut meter = meter(&limiter, "alice", "app", "t");
-        meter.left().expect("some pass");
+        meter.left().expect("the quota is not zero");
         assert_eq!(meter.buckets.len(), 2);
     }
 
     #[test]
-    fn a_quota_for_everybody_is_one_for_each() {
+    fn default_quota_applies_to_each_principal_separately() {
         let (_, limiter) = limiter(&[(QuotaEntity::Principal(None), 100)]);
         let [mut alice, mut again, mut bob] =
             [("alice", "a"), ("alice", "b"), ("bob", "a")].map(|(who, client)| meter(&limiter, who, client, "t"));
-        alice.left().expect("some pass");
+        alice.left().expect("the quota is not zero");
         alice.charge(1000);
-        assert!(!again.left().expect("some pass").is_zero(), "over all her clients");
-        assert!(bob.left().expect("some pass").is_zero());
-        // In the field: whoever is throttled connects anew.
+        assert!(!again.left().expect("the quota is not zero").is_zero(), "a principal's clients share its quota");
+        assert!(bob.left().expect("the quota is not zero").is_zero());
+        // A throttled client that reconnects is still throttled.
         drop(alice);
         limiter.state.lock().buckets_max = 0;
-        assert!(!meter(&limiter, "alice", "c", "t").left().expect("some pass").is_zero());
+        assert!(!meter(&limiter, "alice", "c", "t").left().expect("the quota is not zero").is_zero());
     }
 
     #[test]
-    fn nothing_passes_of_a_quota_of_zero_and_a_change_counts_at_once() {
+    fn zero_quota_rejects_until_it_is_removed() {
         let (_, limiter) = limiter(&[(QuotaEntity::Topic(None), 0)]);
         let mut meter = meter(&limiter, "alice", "", "t");
-        let refused = meter.pass(|| 1, OnThrottle::Wait, || Ok(())).expect_err("it would never pass");
+        let refused = meter.pass(|| 1, OnThrottle::Wait, || Ok(())).expect_err("the quota is zero");
         assert!(matches!(refused, Error::NoQuota { .. }), "{refused}");
         limiter.change(BTreeMap::clear);
         meter.pass(|| 1, OnThrottle::Refuse, || Ok(())).expect("there is no quota any more");
     }
 
     #[test]
-    fn who_does_not_wait_is_told_when_to_come_back() {
+    fn throttled_call_returns_retry_after() {
         let (clock, limiter) = limiter(&[(QuotaEntity::Principal(alice()), 100)]);
         let mut meter = meter(&limiter, "alice", "", "t");
-        meter.pass(|| 300, OnThrottle::Refuse, || Ok(())).expect("too much, and let through");
-        let refused = meter.pass(|| 1, OnThrottle::Refuse, || Ok(())).expect_err("now it is to be made good");
+        meter.pass(|| 300, OnThrottle::Refuse, || Ok(())).expect("the first excess is admitted");
+        let refused = meter.pass(|| 1, OnThrottle::Refuse, || Ok(())).expect_err("the caller is throttled");
         assert!(
             matches!(&refused, Error::Throttled { retry_after, per_second: 100, .. } if retry_after.as_secs() == 2),
             "{refused}"
         );
         clock.advance(Duration::from_secs(2));
-        meter.pass(|| 1, OnThrottle::Refuse, || Ok(())).expect("it was made good");
+        meter.pass(|| 1, OnThrottle::Refuse, || Ok(())).expect("the throttle time has passed");
     }
 
     #[test]
-    fn who_waits_goes_on_when_the_quota_is_raised_and_hears_of_an_end() {
+    fn throttled_wait_ends_on_quota_change_or_close() {
         let (_, limiter) = limiter(&[(QuotaEntity::Principal(alice()), 1)]);
         let mut meter = meter(&limiter, "alice", "", "t");
         meter.pass(|| 1_000_000, OnThrottle::Wait, || Ok(())).expect("let through");

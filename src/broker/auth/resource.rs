@@ -1,13 +1,13 @@
-//! What somebody may or may not do, and with what: operations, resources, and patterns that resources fit.
+//! The operations, resources and resource patterns that ACLs refer to.
 
 use std::borrow::Cow;
 use std::fmt;
 
 numbered! {
-    /// Something that is done with a [`Resource`], by Kafka's names.
+    /// An operation on a [`Resource`], named as in Kafka.
     ///
-    /// An ACL that allows `Read`, `Write`, `Delete` or `Alter` allows `Describe` as well, and one that allows
-    /// `AlterConfigs` allows `DescribeConfigs`. One that denies means just what it says.
+    /// An ACL that allows `Read`, `Write`, `Delete` or `Alter` also allows `Describe`, and one that allows
+    /// `AlterConfigs` also allows `DescribeConfigs`. A deny ACL implies no other operations.
     ///
     /// ```
     /// use headwater::Operation;
@@ -17,34 +17,35 @@ numbered! {
     /// ```
     #[doc(alias = "AclOperation")]
     Operation, "operation":
-    /// In an ACL, all the others. Nobody is ever asked about it.
+    /// Matches every operation in an ACL. It is never passed to an authorizer.
     All = 2,
     /// Consuming from a topic, and joining or committing for a group.
     Read = 3,
-    /// Producing to a topic, and having a transactional id.
+    /// Producing to a topic, or using a transactional ID.
     Write = 4,
-    /// Making a topic: the one named, or on the cluster any.
+    /// Creating a topic. On a topic resource it covers that name; on the cluster it covers any name.
     Create = 5,
     /// Deleting a topic, some of its records, a group or its offsets.
     Delete = 6,
     /// Adding partitions to a topic; on the cluster, changing ACLs and quotas, and closing the broker.
     Alter = 7,
-    /// Hearing that it is there, and how it is.
+    /// Seeing that a resource exists and reading its metadata.
     Describe = 8,
-    /// What the nodes of a cluster do among themselves.
+    /// Requests between the nodes of a cluster.
     ClusterAction = 9,
     /// Reading settings.
     DescribeConfigs = 10,
     /// Changing settings.
     AlterConfigs = 11,
-    /// On the cluster, having a producer id. Whoever may write to any topic needs no permission for it.
+    /// Getting a producer ID; applies to the cluster. A principal that may write to at least one topic does not need
+    /// it.
     IdempotentWrite = 12,
-    /// Taking part in transactions that others decide about.
+    /// Taking part in a two-phase commit that an external coordinator decides.
     TwoPhaseCommit = 15,
 }
 
 numbered! {
-    /// What kind of thing a [`Resource`] is.
+    /// The type of a [`Resource`].
     #[doc(alias = "ResourceType")]
     ResourceKind, "resource type":
     /// A topic.
@@ -53,22 +54,22 @@ numbered! {
     Group = 3,
     /// The broker, or the cluster that it is part of.
     Cluster = 4,
-    /// The name that a transactional producer has over its restarts.
+    /// A transactional ID, which identifies a transactional producer across restarts.
     TransactionalId = 5,
 }
 
 numbered! {
-    /// Which resources a [`ResourcePattern`] is about.
+    /// How a [`ResourcePattern`] matches resource names.
     #[doc(alias = "PatternType")]
     NameMatch, "pattern type":
-    /// The one of that name; all of them, if the name is `*`.
+    /// Matches the exact name, or every name if the pattern is `*`.
     Literal = 3,
-    /// All whose names begin with it.
+    /// Matches every name that starts with the pattern.
     Prefixed = 4,
 }
 
 impl ResourceKind {
-    /// As a sentence has it.
+    /// Returns the name of the resource type for use in messages.
     fn in_words(self) -> &'static str {
         match self {
             Self::Topic => "topic",
@@ -79,10 +80,10 @@ impl ResourceKind {
     }
 }
 
-/// The name of the one resource of its kind.
+/// Kafka's fixed name for the cluster resource.
 const CLUSTER_NAME: &str = "kafka-cluster";
 
-/// A thing that somebody wants to do something with.
+/// The target of an operation: a topic, a group, a transactional ID or the cluster.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Resource<'a> {
     kind: ResourceKind,
@@ -90,20 +91,20 @@ pub struct Resource<'a> {
 }
 
 impl<'a> Resource<'a> {
-    /// The cluster, or where there is none the broker.
+    /// The cluster resource. For a standalone broker it stands for the broker.
     pub const CLUSTER: Resource<'static> = Resource { kind: ResourceKind::Cluster, name: Cow::Borrowed(CLUSTER_NAME) };
 
-    /// A topic, in the directory or in memory. In an ACL, `*` is every one.
+    /// Returns the resource for a stored topic or memory topic. In an ACL, the name `*` matches every topic.
     pub fn topic(name: impl Into<Cow<'a, str>>) -> Self {
         Self::new(ResourceKind::Topic, name)
     }
 
-    /// A consumer group or queue.
+    /// Returns the resource for a consumer group or queue.
     pub fn group(name: impl Into<Cow<'a, str>>) -> Self {
         Self::new(ResourceKind::Group, name)
     }
 
-    /// The name of a transactional producer.
+    /// Returns the resource for a transactional ID.
     pub fn transactional_id(name: impl Into<Cow<'a, str>>) -> Self {
         Self::new(ResourceKind::TransactionalId, name)
     }
@@ -112,22 +113,22 @@ impl<'a> Resource<'a> {
         Self { kind, name: name.into() }
     }
 
-    /// What kind of thing it is.
+    /// Returns the resource type.
     pub fn kind(&self) -> ResourceKind {
         self.kind
     }
 
-    /// Its name.
+    /// Returns the resource name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// All resources of its kind whose names begin with its name.
+    /// Returns a pattern that matches every resource of this type whose name starts with this resource's name.
     pub fn prefixed(self) -> ResourcePattern {
         ResourcePattern { matches: NameMatch::Prefixed, ..self.into() }
     }
 
-    /// The same with a name of its own.
+    /// Converts the resource into one that owns its name.
     pub(crate) fn into_owned(self) -> Resource<'static> {
         Resource { kind: self.kind, name: Cow::Owned(self.name.into_owned()) }
     }
@@ -142,32 +143,32 @@ impl fmt::Display for Resource<'_> {
     }
 }
 
-/// The resources that an [ACL](crate::Acl) is about: one, those with a common beginning, or all of a kind.
+/// The resources to which an [ACL](crate::Acl) applies: one resource, all with a name prefix, or all of a type.
 ///
 /// ```
 /// use headwater::{Resource, ResourcePattern};
 /// let orders = ResourcePattern::from(Resource::topic("orders"));
-/// assert!(orders.fits(&Resource::topic("orders")) && !orders.fits(&Resource::topic("orders-eu")));
-/// assert!(Resource::topic("orders").prefixed().fits(&Resource::topic("orders-eu")));
+/// assert!(orders.matches(&Resource::topic("orders")) && !orders.matches(&Resource::topic("orders-eu")));
+/// assert!(Resource::topic("orders").prefixed().matches(&Resource::topic("orders-eu")));
 ///
 /// let every_topic = ResourcePattern::from(Resource::topic("*"));
-/// assert!(every_topic.fits(&Resource::topic("orders")) && !every_topic.fits(&Resource::group("orders")));
+/// assert!(every_topic.matches(&Resource::topic("orders")) && !every_topic.matches(&Resource::group("orders")));
 /// ```
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ResourcePattern {
     /// The kind of resource.
     pub kind: ResourceKind,
-    /// What the name is, or begins with.
+    /// The resource name, or the name prefix.
     pub name: String,
-    /// Which of the two.
+    /// Whether `name` is a literal name or a prefix.
     pub matches: NameMatch,
 }
 
 impl ResourcePattern {
-    /// The name that stands for all of a kind.
+    /// The wildcard name, which matches every resource of a type.
     pub(crate) const EVERY: &str = "*";
 
-    /// Whether it is about this resource.
+    /// Returns whether this pattern matches `resource`.
     pub fn fits(&self, resource: &Resource<'_>) -> bool {
         self.kind == resource.kind
             && match self.matches {
@@ -176,7 +177,7 @@ impl ResourcePattern {
             }
     }
 
-    /// Whether it is about everything that another of its kind is about.
+    /// Returns whether this pattern matches every resource that `other` matches. Both must have the same resource type.
     pub(crate) fn includes(&self, other: &Self) -> bool {
         let is_every = |pattern: &Self| pattern.matches == NameMatch::Literal && pattern.name == Self::EVERY;
         match self.matches {
@@ -187,7 +188,7 @@ impl ResourcePattern {
 }
 
 impl From<Resource<'_>> for ResourcePattern {
-    /// The one resource, or all of the kind where the name is `*`.
+    /// Creates a literal pattern, which matches this one resource, or all of its type if the name is `*`.
     fn from(resource: Resource<'_>) -> Self {
         Self { kind: resource.kind, name: resource.name.into_owned(), matches: NameMatch::Literal }
     }

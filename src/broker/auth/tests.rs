@@ -1,4 +1,4 @@
-//! The rules against a plain evaluator, written from Kafka's documentation: every ACL is looked at, and no index.
+//! Compares the ACL index with a linear-scan evaluator that follows Kafka's documentation.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,7 @@ use crate::broker::auth::acl_index::Rules;
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::resource::{NameMatch, Operation, Resource, ResourceKind, ResourcePattern};
 
-/// Names that begin with each other, and some that nearly do. The last is no name but stands for all.
+/// Names that are prefixes of each other, some near misses, and the wildcard.
 const NAMES: [&str; 11] = ["a", "ab", "abc", "abcd", "abd", "b", "ä", "äb", "á", "aä", "*"];
 const PRINCIPALS: [&str; 3] = ["alice", "bob", "*"];
 const HOSTS: [[u8; 4]; 2] = [[127, 0, 0, 1], [10, 0, 0, 7]];
@@ -26,7 +26,7 @@ const OPERATIONS: [Operation; 9] = [
     Operation::AlterConfigs,
 ];
 
-/// "Read, Write, Delete and Alter imply Describe; AlterConfigs implies DescribeConfigs": of what allows.
+/// Operations that an allow ACL implies, as pairs of the granted and the implied operation.
 const IMPLIED: [(Operation, Operation); 5] = [
     (Operation::Read, Operation::Describe),
     (Operation::Write, Operation::Describe),
@@ -60,7 +60,7 @@ fn acls() -> impl Strategy<Value = Vec<Acl>> {
         ResourcePattern { kind, name: name.into(), matches }
     });
     let who = (proptest::sample::select(&PRINCIPALS), proptest::option::of(proptest::sample::select(&HOSTS)));
-    // A denial for three that allow: otherwise nothing would be allowed.
+    // One ACL in four denies. With more, almost nothing would be allowed.
     let what = (proptest::sample::select(&OPERATIONS), 0..4);
     let acl = (pattern, who, what).prop_map(|(resource, (principal, host), (operation, dice))| Acl {
         resource,
@@ -74,7 +74,7 @@ fn acls() -> impl Strategy<Value = Vec<Acl>> {
 
 proptest! {
     #[test]
-    fn the_rules_decide_as_a_look_at_every_acl_would(acls in acls(), gone in proptest::collection::vec(any::<bool>(), 12)) {
+    fn index_agrees_with_linear_scan_of_acls(acls in acls(), gone in proptest::collection::vec(any::<bool>(), 12)) {
         let mut rules = Rules::default();
         acls.iter().cloned().for_each(|acl| rules.insert(acl));
         let mut left = acls;
@@ -95,11 +95,11 @@ proptest! {
     }
 
     #[test]
-    fn whoever_may_do_it_with_one_may_do_it_with_any(acls in acls()) {
+    fn allow_any_holds_iff_some_resource_is_allowed(acls in acls()) {
         let mut rules = Rules::default();
         acls.iter().cloned().for_each(|acl| rules.insert(acl));
         let (alice, host) = (Principal::user("alice"), IpAddr::from(HOSTS[0]));
-        // Names beyond those that the ACLs name: what a prefix allows and no literal denies.
+        // Add names that no ACL lists, to cover resources that a prefix allows and no literal ACL denies.
         let names = NAMES.iter().flat_map(|name| [(*name).to_owned(), format!("{name}~")]);
         for operation in &OPERATIONS[1..] {
             let any = names.clone().any(|name| expected(&acls, "alice", host, *operation, &Resource::topic(name)));

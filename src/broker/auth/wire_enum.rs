@@ -1,6 +1,6 @@
-//! Names that have a number in Kafka's protocol: the same numbers stand on the disk.
+//! A macro for enums with Kafka wire codes. The same codes are stored on disk.
 
-/// Makes an enum whose values have one of Kafka's numbers and one of Kafka's names each.
+/// Defines an enum in which each variant has a Kafka wire code and a Kafka name.
 macro_rules! numbered {
     (
         $(#[$meta:meta])* $name:ident, $setting:literal:
@@ -16,19 +16,19 @@ macro_rules! numbered {
         impl $name {
             const ALL: &[Self] = &[$(Self::$value),*];
 
-            /// Kafka's name, as its tools write it.
+            /// Returns the name that Kafka's tools use for this value.
             pub fn as_str(self) -> &'static str {
                 match self {
                     $(Self::$value => stringify!($value),)*
                 }
             }
 
-            /// Kafka's number, in its protocol and on the disk.
+            /// Returns the Kafka wire code, which is also stored on disk.
             pub(crate) fn code(self) -> u8 {
                 self as u8
             }
 
-            /// The one that has this number.
+            /// Returns the variant with this wire code, if there is one.
             pub(crate) fn from_code(code: u8) -> Option<Self> {
                 Self::ALL.iter().copied().find(|known| known.code() == code)
             }
@@ -43,17 +43,18 @@ macro_rules! numbered {
         impl std::str::FromStr for $name {
             type Err = crate::common::error::Error;
 
-            /// Takes Kafka's name in any of its spellings: `DescribeConfigs`, `DESCRIBE_CONFIGS`, `describe-configs`.
+            /// Parses a Kafka name, ignoring case, `_` and `-`: `DescribeConfigs`, `DESCRIBE_CONFIGS` or
+            /// `describe-configs`.
             ///
             /// # Errors
-            /// [`Error::InvalidConfig`](crate::Error::InvalidConfig) names those that there are.
+            /// [`Error::InvalidConfig`](crate::Error::InvalidConfig), which lists the valid names.
             fn from_str(text: &str) -> Result<Self, Self::Err> {
                 let letters: String = text.chars().filter(|letter| !matches!(letter, '_' | '-')).collect();
                 let found = Self::ALL.iter().copied().find(|known| known.as_str().eq_ignore_ascii_case(&letters));
                 found.ok_or_else(|| crate::common::error::Error::InvalidConfig {
                     setting: $setting,
                     value: text.into(),
-                    limit: format!("{} are allowed", Self::ALL.iter().map(|known| known.as_str()).collect::<Vec<_>>().join(", ")),
+                    limit: format!("it must be one of {}", Self::ALL.iter().map(|known| known.as_str()).collect::<Vec<_>>().join(", ")),
                 })
             }
         }
