@@ -1,7 +1,8 @@
-//! What a broker tells those who look after it, at the moment when it happens.
+//! Alerts: events that the broker reports to its operator as they happen.
 //!
-//! Each listener has a memory topic of its own. Nobody waits for a listener: one that does not read misses the oldest,
-//! and hears how many. Recovery usually runs before anybody can listen, so its alerts are replayed to every new listener.
+//! Each subscriber has its own memory topic. A slow subscriber never blocks the broker: it loses the oldest alerts and
+//! is notified of how many. Recovery usually runs before the application can subscribe, so its alerts are replayed to
+//! every new subscriber.
 
 use std::fmt;
 use std::ops::Range;
@@ -17,56 +18,60 @@ use crate::platform::counter::Counter;
 use crate::platform::sync::plain::Mutex;
 use crate::storage::truncation::QuarantinedTail;
 
-/// Something that a broker's keeper should know: see [`Broker::alerts`](crate::Broker::alerts). Printed, it says what
-/// has happened, in a sentence.
+/// An event that the broker's operator should know about; see [`Broker::alerts`](crate::Broker::alerts). Its `Display`
+/// output describes the event in one sentence.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Alert {
-    /// A write or sync has failed. The partition takes nothing more until it is opened anew, and is read up to
-    /// `durable_end`.
+    /// A partition has failed because of a write or fsync error. It rejects appends until the broker is reopened, and
+    /// stays readable up to `durable_end`.
+    #[doc(alias = "PartitionFailed")]
     PartitionFenced {
         /// The partition.
         partition: TopicPartition,
-        /// The offset behind the last record that is known to be on the disk.
+        /// The offset after the last record that is known to be on disk.
         durable_end: Offset,
-        /// What the system said.
+        /// The error message of the operating system.
         reason: String,
     },
-    /// A member was silent for too long, or did not give up what it had to: others have its partitions now.
+    /// A consumer was removed from its group because it timed out or did not release revoked partitions in time. Its
+    /// partitions are assigned to the other members.
     MemberEvicted {
         /// The group.
         group: String,
-        /// What the member was called in it.
+        /// The member's ID in the group.
         member: String,
-        /// What it had not done.
+        /// The reason for the eviction.
         reason: &'static str,
     },
-    /// A group is further behind than [it may be](crate::Broker::alert_beyond). Told once, until it has caught up.
+    /// A consumer group's lag exceeds its [threshold](crate::Broker::alert_on_lag). The alert is not raised again until
+    /// the group has caught up.
+    #[doc(alias = "ConsumerLag")]
     GroupBehind {
         /// The group.
         group: String,
-        /// Records that it has not done with, over all its partitions.
+        /// The number of records that the group has not processed, summed over its partitions.
         lag: u64,
-        /// How long ago the oldest of them was created; `None` where that cannot be read.
+        /// The age of the oldest unprocessed record, or `None` if that record cannot be read.
         oldest_unread_age: Option<Duration>,
     },
-    /// A group that was behind is within its limits again.
+    /// The lag of a group that exceeded its threshold is within the threshold again.
     GroupCaughtUp {
         /// The group.
         group: String,
     },
-    /// A group or queue continues after records that it has not read. A consumer whose committed offset or position was
-    /// deleted does not continue by itself: it gets [`Error::OffsetOutOfRange`](crate::Error::OffsetOutOfRange).
+    /// A group or queue has skipped records that it had not read. A consumer whose committed offset or position was
+    /// deleted does not skip automatically: it gets [`Error::OffsetOutOfRange`](crate::Error::OffsetOutOfRange).
     RecordsSkipped {
         /// The group or queue.
         group: String,
         /// The partition.
         partition: TopicPartition,
-        /// From where it was to where it continues.
+        /// The skipped range, from the old position to the new one.
         offsets: Range<Offset>,
-        /// How many of these offsets it had not processed. Transaction markers among them count too.
+        /// The number of skipped offsets that had not been processed, including transaction markers.
         count: u64,
-        /// Why it cannot read them, or does not.
+        /// The reason why the records were skipped.
         reason: &'static str,
     },
     /// The committed offsets of a group have [expired](crate::BrokerBuilder::offsets_retention). A Kafka client that
@@ -74,50 +79,53 @@ pub enum Alert {
     OffsetsExpired {
         /// The group.
         group: String,
-        /// In how many partitions it had committed.
+        /// The number of partitions in which the group had committed offsets.
         partitions: usize,
     },
-    /// More than seven eighths of the [disk budget](crate::BrokerBuilder::disk_budget) are in use, and nothing more may
-    /// be let go. Told once, until there is room again.
+    /// More than seven eighths of the [disk budget](crate::BrokerBuilder::disk_budget) are in use, and no more segments
+    /// may be deleted. The alert is not raised again until space has been freed.
+    #[doc(alias = "DiskBudgetLow")]
     DiskBudgetShort {
-        /// What the files of all topics take.
+        /// The disk space that the files of all topics use, in bytes.
         used_bytes: u64,
-        /// What they may take.
+        /// The configured disk budget, in bytes.
         budget_bytes: u64,
     },
-    /// The node of a cluster has found a segment damaged, and has written it anew with the help of others. Nothing is
-    /// lost, but the disk may be failing. A copy of the old file is in `quarantine/`.
+    /// A cluster node found a corrupt segment and rewrote it with data from other replicas. No records were lost, but
+    /// the disk may be failing. A copy of the corrupt file is in `quarantine/`.
     SegmentRepaired {
-        /// The first damage in it.
+        /// The first corrupt range in the segment.
         damage: Arc<Damage>,
     },
-    /// The node of a cluster could not repair a segment in time: its readers are told of the damage. It goes on trying.
+    /// A cluster node could not repair a corrupt segment in time. Readers of the corrupt range now get an error instead
+    /// of waiting. The node keeps retrying the repair.
     RepairOverdue {
-        /// The first damage in it.
+        /// The first corrupt range in the segment.
         damage: Arc<Damage>,
-        /// What has stood in the way.
+        /// The reason why the repair has not succeeded.
         reason: String,
     },
-    /// Recovery has cut more than a half-written batch from the end of a log. The records were not known to be synced,
-    /// and new records get their offsets.
+    /// Recovery truncated more than a half-written batch from the end of a log. The removed records were not known to
+    /// be fsynced, and their offsets are reused for new records.
     LogTruncated {
         /// The partition.
         partition: TopicPartition,
-        /// The end of the log after the cut.
+        /// The log end offset after the truncation.
         end_offset: Offset,
-        /// What was wrong at the cut.
+        /// The problem that recovery found at the truncation point.
         reason: &'static str,
-        /// The valid batches that lay behind the cut, and the files in which they were saved.
+        /// The valid batches that followed the truncation point, and the files in which they were saved.
         quarantined: Vec<QuarantinedTail>,
     },
-    /// Recovery or a reader has found records that are corrupt or missing. Their offsets are not used again. Raised once
-    /// for each place, whatever the [policy](crate::OnDamage).
+    /// Recovery or a reader found records that are corrupt or missing. Their offsets are not reused. The alert is
+    /// raised once per corrupt range, regardless of the [policy](crate::OnCorruption).
     CorruptionFound {
         /// The file and the offsets.
         damage: Arc<Damage>,
     },
     /// A partition's control file or its producer snapshots were missing or unusable, and were rebuilt from the
-    /// segments. What only they knew is lost: a log start inside a segment, or producers whose records were deleted.
+    /// segments. Information that only those files held is lost: a log start offset inside a segment, or the state of
+    /// producers whose records were deleted.
     FileRebuilt {
         /// The partition.
         partition: TopicPartition,
@@ -130,13 +138,13 @@ impl fmt::Display for Alert {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::PartitionFenced { partition, durable_end, reason } => {
-                write!(f, "{partition} takes nothing more and is read up to offset {durable_end}: {reason}")
+                write!(f, "{partition} has failed, rejects writes and is readable up to offset {durable_end}: {reason}")
             }
             Self::MemberEvicted { group, member, reason } => {
                 write!(f, "{member} was evicted from group {group:?}: {reason}")
             }
             Self::GroupBehind { group, lag, oldest_unread_age: Some(age) } => {
-                write!(f, "group {group:?} is {lag} records behind, the oldest of them {age:?} old")
+                write!(f, "group {group:?} is {lag} records behind, and the oldest unread record is {age:?} old")
             }
             Self::GroupBehind { group, lag, oldest_unread_age: None } => {
                 write!(f, "group {group:?} is {lag} records behind")
@@ -149,15 +157,18 @@ impl fmt::Display for Alert {
                 write!(f, "the committed offsets of group {group:?} in {partitions} partitions have expired")
             }
             Self::DiskBudgetShort { used_bytes, budget_bytes } => {
-                write!(f, "{used_bytes} of the disk budget's {budget_bytes} bytes are in use, and nothing more may go")
+                write!(
+                    f,
+                    "{used_bytes} of the disk budget's {budget_bytes} bytes are in use, and nothing more can be deleted"
+                )
             }
             Self::SegmentRepaired { damage } => {
                 let Damage { partition, path, reason, .. } = &**damage;
-                write!(f, "{} of {partition} was damaged ({reason}) and is repaired from other nodes", path.display())
+                write!(f, "{} of {partition} was corrupt ({reason}) and was repaired from other nodes", path.display())
             }
             Self::RepairOverdue { damage, reason } => {
                 let Damage { partition, from, to, .. } = &**damage;
-                write!(f, "offsets {from} to {to} (exclusive) of {partition} are damaged and not repaired: {reason}")
+                write!(f, "offsets {from} to {to} (exclusive) of {partition} are corrupt and not repaired: {reason}")
             }
             Self::LogTruncated { partition, end_offset, reason, quarantined } => {
                 write!(f, "recovery truncated {partition} to offset {end_offset} ({reason})")?;
@@ -181,63 +192,63 @@ impl fmt::Display for Alert {
     }
 }
 
-/// How far a group may be behind before somebody is told: see [`Broker::alert_beyond`](crate::Broker::alert_beyond).
-/// Whichever limit is crossed first counts.
+/// The consumer lag at which the broker raises an alert; see [`Broker::alert_on_lag`](crate::Broker::alert_on_lag). The
+/// alert is raised as soon as either limit is exceeded.
 ///
 /// ```
-/// use headwater::GroupLimit;
+/// use headwater::LagThreshold;
 /// use std::time::Duration;
-/// let limit = GroupLimit::lag(10_000).age(Duration::from_secs(300));
+/// let limit = LagThreshold::lag(10_000).age(Duration::from_secs(300));
 /// assert_eq!(limit.lag, Some(10_000));
-/// assert_eq!(GroupLimit::none().unread_age, None);
+/// assert_eq!(LagThreshold::none().unread_age, None);
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct GroupLimit {
-    /// Records that the group may have to do, over all its partitions.
+    /// The maximum number of unprocessed records, summed over the group's partitions.
     pub lag: Option<u64>,
-    /// How old the oldest of them may be, by its timestamp.
+    /// The maximum age of the group's oldest unprocessed record, measured from its timestamp.
     pub unread_age: Option<Duration>,
 }
 
 impl GroupLimit {
-    /// It may be as far behind as it likes.
+    /// Returns a threshold without limits, which never raises an alert.
     pub const fn none() -> Self {
         Self { lag: None, unread_age: None }
     }
 
-    /// By count; see [`lag`](Self::lag).
+    /// Returns a threshold on the number of unprocessed records; see [`lag`](Self::lag).
     pub const fn lag(records: u64) -> Self {
         Self { lag: Some(records), ..Self::none() }
     }
 
-    /// Also by age; see [`unread_age`](Self::unread_age).
+    /// Adds a limit on the age of the oldest unprocessed record; see [`unread_age`](Self::unread_age).
     pub const fn age(self, age: Duration) -> Self {
         Self { unread_age: Some(age), ..self }
     }
 }
 
-/// Alerts that wait for a listener, at most.
+/// The maximum number of unread alerts per subscriber, in addition to the replayed ones.
 const CAPACITY: usize = 256;
-/// The most alerts that are kept for later listeners.
+/// The maximum number of alerts that are retained for replay to later subscribers.
 const KEPT_MAX: usize = 4096;
 
-/// The way from where something happens to those who listen.
+/// The broker's alert channel, which delivers every alert to all subscribers.
 #[derive(Debug)]
 pub(crate) struct Alerts {
-    /// Guards only itself; no waker is called under it.
+    /// The subscribers. This is a leaf lock, and no waker is called while it is held.
     listeners: Mutex<Listeners>,
-    /// Members that were evicted, whoever listened.
+    /// The number of evicted group members, counted even if there is no subscriber.
     evicted: Counter,
-    /// Records that groups and queues have skipped.
+    /// The number of records that groups and queues have skipped.
     skipped: Counter,
 }
 
 #[derive(Debug, Default)]
 struct Listeners {
-    /// One topic for each listener.
+    /// One memory topic per subscriber.
     topics: Vec<memory::Topic<Alert>>,
-    /// The alerts that a new listener hears first.
+    /// The retained alerts, which are replayed to each new subscriber.
     kept: Vec<Alert>,
 }
 
@@ -246,10 +257,10 @@ impl Alerts {
         Self { listeners: Mutex::default(), evicted: Counter::new(), skipped: Counter::new() }
     }
 
-    /// Listens to the alerts that were [kept](Self::tell_and_keep), and to all from now on.
+    /// Subscribes to the [retained](Self::raise_and_retain) alerts and to all future ones.
     ///
     /// # Errors
-    /// If there is no memory for it.
+    /// Fails if the subscriber's buffer cannot be allocated.
     pub(crate) fn listen(&self) -> Result<memory::Consumer<Alert>> {
         let mut listeners = self.listeners.lock();
         listeners.topics.retain(|topic| !topic.metrics().groups.is_empty());
@@ -261,12 +272,12 @@ impl Alerts {
         Ok(consumer)
     }
 
-    /// Tells whoever listens. Wakers are called: they may be a stranger's.
+    /// Sends `alert` to the current subscribers. This calls wakers, which may run user code.
     pub(crate) fn tell(&self, alert: Alert) {
         self.publish(alert, false);
     }
 
-    /// Tells whoever listens, now or later.
+    /// Sends `alert` to the current subscribers and retains it for replay to later ones.
     pub(crate) fn tell_and_keep(&self, alert: Alert) {
         self.publish(alert, true);
     }
@@ -289,7 +300,7 @@ impl Alerts {
         topics.iter().for_each(|topic| send(topic, &alert));
     }
 
-    /// How many members were evicted.
+    /// Returns the number of group members that were evicted.
     pub(crate) fn evicted(&self) -> u64 {
         self.evicted.value()
     }
@@ -299,7 +310,7 @@ impl Alerts {
         self.skipped.value()
     }
 
-    /// There will be no more.
+    /// Closes the channel of every current subscriber.
     pub(crate) fn close(&self) {
         let topics = std::mem::take(&mut self.listeners.lock().topics);
         topics.iter().for_each(memory::Topic::close);
@@ -307,9 +318,9 @@ impl Alerts {
 }
 
 fn send(topic: &memory::Topic<Alert>, alert: &Alert) {
-    // Closed: nobody is to hear it any more.
+    // Creating a producer fails if the topic is closed, and then the alert is not needed.
     if let Ok(mut producer) = topic.producer() {
-        // Refused only while a listener is in the middle of copying the oldest of a full ring.
+        // The send fails only while the subscriber is copying the oldest alert of a full ring.
         let _ = producer.try_send(alert.clone());
     }
 }
@@ -324,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listener_that_does_not_read_holds_nobody_back_and_hears_how_many_it_has_missed() {
+    fn slow_subscriber_blocks_no_alerts_and_reports_lag() {
         let alerts = Alerts::new();
         alerts.tell(caught_up(0));
         let (mut lazy, mut other) = (alerts.listen().expect("memory"), alerts.listen().expect("memory"));
@@ -332,7 +343,7 @@ mod tests {
             alerts.tell(caught_up(number));
             assert_eq!(other.try_recv(), Ok(Some(caught_up(number))));
         }
-        let Err(RecvError::Lagged(lagged)) = lazy.recv() else { panic!("more was told than there is room for") };
+        let Err(RecvError::Lagged(lagged)) = lazy.recv() else { panic!("the subscriber should have lagged") };
         assert_eq!(lazy.recv(), Ok(caught_up(lagged.missed as usize + 1)));
         alerts.close();
         assert_eq!(lazy.iter().count(), CAPACITY + 4 - lagged.missed as usize);

@@ -1,4 +1,4 @@
-//! A topic's settings as they are at the moment: they may be altered while its logs are written.
+//! A topic's current configuration, which can be altered while its logs are being written.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,16 +10,17 @@ use crate::platform::sync::plain::RwLock;
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::platform::time::Clock;
 
-/// What stands for a setting that is off.
+/// The sentinel value of a disabled setting.
 const NEVER: u64 = u64::MAX;
 
 /// Kafka's default for `message.timestamp.after.max.ms`. Retention always trusts timestamps that are less far ahead.
 const TRUSTED_AHEAD_MS: u64 = 3_600_000;
 
-/// The settings that all partitions of a topic share. What is asked for with every append is had without a lock.
+/// The configuration that all partitions of a topic share. The values that every append needs are copied into atomics,
+/// so reading them takes no lock.
 #[derive(Debug)]
 pub(crate) struct Settings {
-    /// Guards the pointer.
+    /// The full configuration. The lock is held only to clone or replace the `Arc`.
     config: RwLock<Arc<TopicConfig>>,
     segment_bytes: AtomicU64,
     max_message_bytes: AtomicU64,
@@ -28,7 +29,7 @@ pub(crate) struct Settings {
     segment_age_ms: AtomicU64,
     timestamp_before_ms: AtomicU64,
     timestamp_after_ms: AtomicU64,
-    /// 1 where old records of a key are let go.
+    /// 1 if the topic is compacted, otherwise 0.
     compacts: AtomicU64,
 }
 
@@ -49,16 +50,16 @@ impl Settings {
         settings
     }
 
-    /// All of them, as they were last altered.
+    /// Returns the current configuration of the topic.
     pub(crate) fn config(&self) -> Arc<TopicConfig> {
         Arc::clone(&self.config.read())
     }
 
-    /// Other settings hold from now on. Each counts from the next time that it is looked at.
+    /// Replaces the configuration. Each value takes effect the next time that it is read.
     pub(crate) fn alter(&self, config: Arc<TopicConfig>) {
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(NEVER);
         let set = |cell: &AtomicU64, value| {
-            // Relaxed: each number stands for itself; that an old one is used once more harms nothing.
+            // Relaxed: the values are independent, and using a stale one once more is harmless.
             cell.store(value, Ordering::Relaxed);
         };
         set(&self.segment_bytes, config.segment_file_bytes());
@@ -77,32 +78,32 @@ impl Settings {
         *self.config.write() = config;
     }
 
-    /// Size of the next segment.
+    /// Returns the file size of the next segment, in bytes.
     pub(crate) fn segment_bytes(&self) -> u64 {
         get(&self.segment_bytes)
     }
 
-    /// The largest batch.
+    /// Returns the maximum size of a batch, in bytes.
     pub(crate) fn max_message_bytes(&self) -> usize {
         get(&self.max_message_bytes) as usize
     }
 
-    /// Records that may be unsynced.
+    /// Returns the number of appended records that triggers a background fsync, if one is set.
     pub(crate) fn flush_messages(&self) -> Option<u64> {
         Some(get(&self.flush_messages)).filter(|records| *records != NEVER)
     }
 
-    /// How long a record may be unsynced.
+    /// Returns how long a record may wait for a background fsync, if a limit is set.
     pub(crate) fn flush_interval(&self) -> Option<Duration> {
         Some(get(&self.flush_ms)).filter(|ms| *ms != NEVER).map(Duration::from_millis)
     }
 
-    /// Whether old records of a key are let go, so that every record must have one.
+    /// Returns whether the topic is compacted, in which case every record must have a key.
     pub(crate) fn compacts(&self) -> bool {
         get(&self.compacts) != 0
     }
 
-    /// How old a segment's first record may be before another one is begun, in milliseconds.
+    /// Returns the age of a segment's first record at which the log rolls, in milliseconds.
     pub(crate) fn segment_age_ms(&self) -> u64 {
         get(&self.segment_age_ms)
     }
@@ -126,7 +127,7 @@ impl Settings {
     }
 }
 
-/// The timestamps that a topic accepts at one moment, both ends included.
+/// The inclusive range of record timestamps that a topic accepts at a given time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TimestampWindow {
     earliest: Timestamp,
@@ -150,6 +151,6 @@ impl TimestampWindow {
 }
 
 fn get(cell: &AtomicU64) -> u64 {
-    // Relaxed: as in `Settings::alter`.
+    // Relaxed: the values are independent, and using a stale one once more is harmless.
     cell.load(Ordering::Relaxed)
 }

@@ -1,7 +1,7 @@
-//! What all topics of a broker together may take on the disk.
+//! The disk budget: a limit on the space that all topics of a broker use together.
 //!
-//! What is allocated is counted as it is; what is freed is seen when it is [measured](Budget::settle) again. So the
-//! count may be too high for a while, and is never too low.
+//! Allocations are counted immediately, but freed space is noticed only at the next [measurement](Budget::remeasure).
+//! The usage may therefore be overestimated for a while, but is never underestimated.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,37 +10,38 @@ use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::platform::time::Deadline;
 use crate::platform::worker::Worker;
 
-/// A limit, and how much of it is spent.
+/// The broker's disk space limit and its current usage.
 #[derive(Debug)]
 pub(crate) struct Budget {
-    /// `None`: the disk is the limit.
+    /// The limit in bytes, or `None` if only the disk's size limits the broker.
     limit: Option<u64>,
-    /// What is used, less `taken`: as it was last measured. Wraps.
+    /// The last measured usage minus `allocated` at that time, in wrapping arithmetic. Adding `taken` gives the current
+    /// usage.
     measured: AtomicU64,
-    /// All that was ever taken.
+    /// The total bytes ever reserved.
     taken: AtomicU64,
-    /// Of that, what is allocated by now, so that who measures finds it.
+    /// The part of `taken` that has been allocated on disk, and that a measurement therefore includes.
     allocated: AtomicU64,
-    /// What was asked for last and was not there, on the disk or in the budget, in bytes.
+    /// The size in bytes of the last request that was rejected for lack of disk space or budget.
     refused: AtomicU64,
-    /// The housekeeping has been asked to come by, and has not yet.
+    /// Whether a maintenance run has been requested and has not started yet.
     is_asked: AtomicBool,
-    /// The housekeeping has let go of all it may, and there is no room all the same.
+    /// Whether the last maintenance run deleted all it could and still did not free enough space.
     is_in_vain: AtomicBool,
-    /// `None` where there are no threads.
+    /// The maintenance thread, or `None` on a file system without threads.
     housekeeping: Option<Arc<Worker<Call>>>,
 }
 
-/// Why the housekeeping thread comes by.
+/// The reason for waking the maintenance thread.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Call {
-    /// It is time.
+    /// The periodic timer has expired.
     Tick,
-    /// Room is needed.
+    /// Disk space is needed now.
     Now,
 }
 
-/// Bytes of the budget, to be held until they are allocated.
+/// A reservation of bytes from the disk budget. It must be held until the bytes are allocated on disk.
 #[derive(Debug)]
 pub(crate) struct Taken<'a> {
     budget: &'a Budget,
@@ -49,12 +50,12 @@ pub(crate) struct Taken<'a> {
 
 impl Drop for Taken<'_> {
     fn drop(&mut self) {
-        // Release: pairs with the Acquire in `settle`.
+        // Release: pairs with the Acquire in `remeasure`.
         self.budget.allocated.fetch_add(self.bytes, Ordering::Release);
     }
 }
 
-/// The budget does not have what was asked for.
+/// The error for a request that exceeds the remaining disk budget.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Spent {
     pub(crate) limit: u64,
@@ -79,25 +80,27 @@ impl Budget {
         self.limit
     }
 
-    /// What is in use, as far as it is known.
+    /// Returns an upper bound of the disk space in use, in bytes.
     pub(crate) fn used(&self) -> u64 {
-        // Relaxed, twice: as in `take`.
+        // Relaxed (both): the counters order no other memory.
         self.measured.load(Ordering::Relaxed).wrapping_add(self.taken.load(Ordering::Relaxed))
     }
 
-    /// There was no room for so many bytes.
+    /// Records that a request for `bytes` was rejected for lack of space.
     pub(crate) fn note_refused(&self, bytes: u64) {
-        // Relaxed: a number for people.
+        // Relaxed: only a hint for status reports.
         self.refused.store(bytes, Ordering::Relaxed);
     }
 
-    /// The last bytes for which there was no room; 0 where there always was. There may be by now.
+    /// Returns the size of the last request that was rejected for lack of space, or 0 if there was none. Space may have
+    /// been freed since.
     pub(crate) fn refused(&self) -> u64 {
-        // Relaxed: as above.
+        // Relaxed: only a hint for status reports.
         self.refused.load(Ordering::Relaxed)
     }
 
-    /// How much may be in use before old segments go: so there is room for what comes while they do.
+    /// Returns the usage above which old segments are deleted. The remaining eighth of `limit` absorbs the appends that
+    /// arrive during the deletion.
     pub(crate) fn mark(limit: u64) -> u64 {
         limit - limit / 8
     }
@@ -107,8 +110,8 @@ impl Budget {
         self.limit.is_none_or(|limit| self.used().saturating_add(bytes) <= Self::mark(limit))
     }
 
-    /// Checks that a cluster may be asked to append `bytes`. Once housekeeping can free nothing more, a sixteenth of the
-    /// budget is kept for batches that are already on their way.
+    /// Checks that an append of `bytes` may be proposed to the cluster. Once maintenance can free nothing more, a
+    /// sixteenth of the budget is kept for batches that are already in flight.
     pub(crate) fn admit(&self, bytes: u64) -> Result<(), Spent> {
         let Some(limit) = self.limit else { return Ok(()) };
         let reserve = if self.pause().is_zero() { 0 } else { limit / 16 };
@@ -121,35 +124,37 @@ impl Budget {
         Err(Spent { limit, left })
     }
 
-    /// Takes `bytes`, and may exceed the limit by `overdraft` for that.
+    /// Reserves `bytes` of the budget. The reservation may exceed the limit by up to `overdraft` bytes.
     pub(crate) fn take(&self, bytes: u64, overdraft: u64) -> Result<Taken<'_>, Spent> {
         let Some(limit) = self.limit else { return Ok(Taken { budget: self, bytes: 0 }) };
-        // Relaxed, here and below: a count orders nothing but itself, and is exact by being one.
+        // Relaxed, here and below: the counters order no other memory, and atomic updates keep them exact.
         let measured = self.measured.load(Ordering::Relaxed);
         let before = measured.wrapping_add(self.taken.fetch_add(bytes, Ordering::Relaxed));
         if before.saturating_add(bytes) > Self::mark(limit) {
             self.ask();
         }
         if before.saturating_add(bytes) > limit.saturating_add(overdraft) {
-            self.taken.fetch_sub(bytes, Ordering::Relaxed); // Relaxed: as above.
+            self.taken.fetch_sub(bytes, Ordering::Relaxed); // Relaxed: the counter orders no other memory.
             self.note_refused(bytes);
             return Err(Spent { limit, left: limit.saturating_sub(before) });
         }
         Ok(Taken { budget: self, bytes })
     }
 
-    /// Counts anew: what `measure` finds, and what was taken and may not have been there when it looked.
+    /// Resets the usage to the result of `measure`, plus the reservations that may not have been on disk when it ran.
+    /// Returns the new usage.
     pub(crate) fn settle(&self, measure: impl FnOnce() -> u64) -> u64 {
-        // Acquire: pairs with the Release of who has allocated it: it is found.
+        // Acquire: pairs with the Release in `Reservation::drop`, so `measure` sees those allocations.
         let allocated = self.allocated.load(Ordering::Acquire);
         let measured = measure().wrapping_sub(allocated);
-        self.measured.store(measured, Ordering::Relaxed); // Relaxed: as in `take`.
+        self.measured.store(measured, Ordering::Relaxed); // Relaxed: the counter orders no other memory.
         self.used()
     }
 
-    /// Has the housekeeping come by, once for all who ask before it is [there](Self::answer).
+    /// Requests a maintenance run to free space. Requests are coalesced until the run
+    /// [starts](Self::clear_cleanup_request).
     pub(crate) fn ask(&self) {
-        // Relaxed: a request; one that is seen late is met by the next tick.
+        // Relaxed: if a request is missed, the next periodic run covers it.
         if let Some(housekeeping) = &self.housekeeping
             && !self.is_asked.swap(true, Ordering::Relaxed)
         {
@@ -163,22 +168,22 @@ impl Budget {
         }
     }
 
-    /// How long the housekeeping lets whoever asks wait. It asks itself, too, where it needs room for its own work: with
-    /// nothing left to let go of it would never come to rest.
+    /// Returns the delay before a requested maintenance run. Maintenance also requests runs when its own work needs
+    /// space, so without a delay it would spin once nothing is left to delete.
     pub(crate) fn pause(&self) -> Duration {
-        // Relaxed: as in `ask`.
+        // Relaxed: only a scheduling hint.
         if self.is_in_vain.load(Ordering::Relaxed) { Duration::from_secs(1) } else { Duration::ZERO }
     }
 
-    /// The housekeeping has let go of what it may; whether that was in vain.
+    /// Records whether the last maintenance run failed to free enough space.
     pub(crate) fn note_pass(&self, is_in_vain: bool) {
-        // Relaxed: as in `ask`.
+        // Relaxed: only a scheduling hint.
         self.is_in_vain.store(is_in_vain, Ordering::Relaxed);
     }
 
-    /// The housekeeping is there.
+    /// Clears the pending request at the start of a maintenance run.
     pub(crate) fn answer(&self) {
-        // Relaxed: as in `ask`.
+        // Relaxed: if a request is missed, the next periodic run covers it.
         self.is_asked.store(false, Ordering::Relaxed);
     }
 }
@@ -188,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_more_is_taken_than_there_is_and_what_was_freed_is_seen_when_it_is_measured() {
+    fn budget_enforces_limit_and_remeasuring_frees_space() {
         let budget = Budget::new(Some(800), None);
         let take = |bytes| budget.take(bytes, 0).map(drop);
         assert_eq!(budget.settle(|| 500), 500);
@@ -201,9 +206,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_taken_and_not_yet_on_the_disk_counts_whoever_measures_meanwhile() {
+    fn unallocated_reservation_counts_during_concurrent_measurement() {
         let budget = Budget::new(Some(800), None);
-        let before = budget.take(300, 0).expect("there is room");
+        let before = budget.take(300, 0).expect("the budget has space");
         let used = budget.settle(|| {
             drop(budget.take(200, 0));
             0

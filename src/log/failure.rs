@@ -1,5 +1,5 @@
-//! Why a log takes nothing any more: its topic was deleted, or a write or sync has failed, and nobody knows what the
-//! disk holds.
+//! The reasons why a log rejects all writes: its topic was deleted, or a write or fsync failed and the state of the
+//! disk is unknown.
 
 use std::io;
 use std::sync::Arc;
@@ -7,17 +7,17 @@ use std::sync::Arc;
 use crate::common::error::Error;
 use crate::common::types::{Offset, TopicPartition};
 
-/// What ended the log.
+/// The reason why a log permanently rejects writes.
 #[derive(Clone, Debug)]
 pub(crate) enum Fence {
-    /// The first failure, and what was safe when it came.
+    /// A write or fsync failed. Holds the first error and the flushed offset at that time.
     Failed { durable_end: Offset, source: Arc<io::Error> },
     /// The topic was deleted.
     Deleted,
 }
 
 impl Fence {
-    /// As everybody is told who wants to append or waits for a sync.
+    /// Returns the error for callers that try to append to the failed log or wait for its fsync.
     pub(crate) fn error(&self, partition: &TopicPartition) -> Error {
         match self {
             Self::Failed { durable_end, source } => {

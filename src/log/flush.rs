@@ -1,10 +1,13 @@
-//! Reaching the disk together: one leader syncs for all who wait, and what arrives meanwhile is the next group.
+//! Group commit: one fsync serves every thread that is waiting for it.
 //!
-//! No timer and no thread is needed for that: whoever comes first leads, the others wait for its sync, and one of
-//! them leads the next. It first lets those catch up who were served just now and are about to come again: else they
-//! would fall into two parties that take turns, each waiting for the other's sync. A failed sync fences the log: the kernel may have dropped what it could not write and report
-//! success the next time, so nothing is retried and nothing more is acked (PostgreSQL learnt this in 2018).
-//! `sync_retry` has the two exceptions.
+//! The first waiter becomes the leader and fsyncs everything appended so far. Threads that arrive during the fsync form
+//! the next group, and one of them leads it. No timer or background thread is needed. Before its fsync, a leader
+//! briefly waits for the threads of the previous group to return. Otherwise the writers would split into two
+//! alternating groups, each waiting for the other's fsync.
+//!
+//! A failed fsync marks the log as failed. The kernel may drop the pages that it could not write and report success
+//! next time, so the fsync is not retried and nothing more is acked (PostgreSQL's "fsyncgate" of 2018). `sync_retry`
+//! describes the two exceptions.
 
 use std::collections::VecDeque;
 use std::io;
@@ -25,103 +28,107 @@ use crate::storage::control_file::{Checkpoint, Control, Left, RecoveryPoint};
 use crate::storage::file_name::CONTROL;
 use crate::storage::segment::{FIRST_FRAME, Segment};
 
-/// How long a recovery point may stay in the page cache before the control file is synced. After a power cut, only
-/// records that were synced within this time can be taken for unsynced ones.
+/// How long a recovery point may stay in the page cache before the control file is fsynced. After a power loss, only
+/// records that were fsynced within this interval can be mistaken for unsynced ones.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The most that a leader lets others catch up: a thread that was woken is there by then, whatever the disk.
+/// The maximum time that a leader waits for other threads to join its group. A woken thread arrives within this time,
+/// however slow the disk is.
 const GATHERING_MAX: Duration = Duration::from_micros(500);
 
-/// The durable end of a log and everybody who waits for it.
+/// The group commit state of one log: its flushed offset, the threads that wait for it, and the control file.
 #[derive(Debug)]
 pub(crate) struct Flush {
     durable: AtomicU64,
     fence: OnceLock<Fence>,
     retry: SyncRetry,
-    /// Guards who leads and what is to be synced; never held during I/O.
+    /// The leader flag and the segments to fsync. The lock is never held during I/O.
     state: Mutex<State>,
-    /// For threads that follow.
+    /// Wakes the threads that wait for the current leader to finish.
     led: Condvar,
-    /// For tasks, and for readers who see only what is durable.
+    /// Wakes async waiters, and readers that see only durable records.
     synced: Notify,
-    /// The control file. Taken by the leader, by the first append, by closing and by dropping; held while it is
-    /// written and not while it is synced. No lock of this type is taken under it.
+    /// The control file. The leader, the first append, closing and dropping take this lock. It is held while the file
+    /// is written, but not while it is fsynced. No other lock of `Flush` is taken while it is held.
     journal: Mutex<Journal>,
-    /// Whether the last sync of the control file failed. Held during such a sync, because Linux reports a failure to one
-    /// caller only; `journal` is taken under it.
+    /// Whether the last fsync of the control file failed. The lock is held during that fsync, because Linux reports a
+    /// failure to one caller only. Lock order: this lock, then `control`.
     has_journal_failed: Mutex<bool>,
-    /// No sync is begun any more: the directory is somebody else's.
+    /// Whether the directory may belong to another broker by now, so that no new fsync may start.
     is_abandoned: AtomicBool,
-    /// Syncs that somebody waited for.
+    /// The number of blocking fsync requests so far.
     awaited: AtomicU64,
-    /// The flush thread will come by when the flush interval has passed.
+    /// Whether a background flush is scheduled for the end of the flush interval.
     is_scheduled: AtomicBool,
-    /// The flush thread was asked to come by at once.
+    /// Whether an immediate background flush has been requested.
     is_requested: AtomicBool,
 }
 
-/// Why the flush thread comes by.
+/// The trigger of a background flush.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Why {
     /// The flush interval has passed.
     Scheduled,
-    /// Somebody asked.
+    /// An immediate flush was requested.
     Requested,
 }
 
-/// What the control file of a log that is opened says, on the disk.
+/// The shutdown state that the control file holds on disk when a log is opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Found {
-    /// That it is open.
+    /// The log is durably marked as open.
     Open,
-    /// That it was closed in order.
+    /// The log was closed cleanly.
     Clean,
-    /// One or the other: what it says in the page cache may not have reached the disk.
+    /// The state on disk is unknown, because the copy in the page cache may not have been fsynced.
     Unknown,
 }
 
 #[derive(Debug, Default)]
 struct State {
     is_led: bool,
-    /// Who has come to wait since the last round began.
+    /// The number of threads that have started to wait since the last fsync began.
     waiting: usize,
-    /// Who waited when the last round ended, those included whom it served: as many may come again at once.
+    /// The number of waiters when the last fsync ended, including those that it served. The next leader expects this
+    /// many.
     crowd: usize,
-    /// How long the next leader lets others catch up: half of what the last sync took.
+    /// How long the next leader waits for other threads to join: half the duration of the last fsync, up to
+    /// `GATHERING_MAX`.
     patience: Duration,
-    /// Segments with bytes that may not be on the disk, in order; the last one is being written.
+    /// The segments that may have unsynced bytes, in offset order. The last one is the active segment.
     unsynced: VecDeque<Arc<Segment>>,
-    /// Whether a name has changed since the directory was synced.
+    /// Whether a segment file was added since the last fsync of the directory.
     has_new_name: bool,
 }
 
 #[derive(Debug)]
 struct Journal {
     checkpoint: Checkpoint,
-    /// As last written: a start that was noted never goes back.
+    /// The log start offset that was last written to the file. It never decreases.
     log_start: Offset,
-    /// No segment before this one is there any more, or will be for long.
+    /// The base offset of the first segment. Earlier segments are deleted or about to be.
     first_segment: Offset,
     recovery_point: RecoveryPoint,
-    /// When the control file is to be synced, as uptime of the log's clock; `None` if no sync is scheduled.
+    /// The time at which the control file is due for an fsync, as uptime of the log's clock. `None` if no fsync is
+    /// scheduled.
     sync_due: Option<Duration>,
     /// This boot's id, once it has been read.
     boot_id: Option<u128>,
     /// The [frozen](crate::storage::segment::writer::Tail::is_frozen) segment that recovery left, by base offset.
     frozen: Option<Offset>,
-    /// Whether the control file says, durably, that the log is open: it must, before the first append.
+    /// Whether the control file durably marks the log as open. This must be true before the first append.
     is_marked_open: bool,
-    /// Whether it says that the log was closed in order, and nothing has come since.
+    /// Whether the control file marks the log as cleanly closed.
     is_clean: bool,
-    /// What a dead process left has not been synced yet.
+    /// Whether data that a crashed process left in the page cache still awaits its first fsync.
     is_unsettled: bool,
     is_fenced: bool,
-    /// The file is somebody else's by now.
+    /// Whether the file must no longer be written, because another broker may own it.
     is_abandoned: bool,
 }
 
 impl Flush {
-    /// A log that is durable up to `durable`.
+    /// Creates the flush state of a log that is fsynced up to `durable`.
     pub(crate) fn new(checkpoint: Checkpoint, durable: RecoveryPoint, found: Found) -> Self {
         Self {
             durable: AtomicU64::new(durable.offset),
@@ -152,18 +159,18 @@ impl Flush {
         }
     }
 
-    /// The offset behind the last record that is on the disk.
+    /// Returns the flushed offset: the offset after the last fsynced record.
     pub(crate) fn durable(&self) -> Offset {
         // Acquire: pairs with the Release in `lead`, which comes after the sync.
         self.durable.load(Ordering::Acquire)
     }
 
-    /// Why nothing is taken any more, if so.
+    /// Returns the reason why the log rejects appends, if it has failed or was deleted.
     pub(crate) fn fence(&self) -> Option<&Fence> {
         self.fence.get()
     }
 
-    /// Returns the sync failures that did not fence the log.
+    /// Returns the state of the retriable fsync failures, which do not mark the log as failed.
     pub(crate) fn retry(&self) -> &SyncRetry {
         &self.retry
     }
@@ -177,40 +184,42 @@ impl Flush {
         Ok(())
     }
 
-    /// How many syncs somebody has waited for.
+    /// Returns the number of blocking fsync requests so far.
     pub(crate) fn syncs_awaited(&self) -> u64 {
-        // Relaxed: a hint for how to write.
+        // Relaxed: only a hint for the writer's choice of write pattern.
         self.awaited.load(Ordering::Relaxed)
     }
 
-    /// The segment that is written to; `None` before the first.
+    /// Returns the active segment, or `None` if the log has none yet.
     pub(crate) fn last_segment(&self) -> Option<Arc<Segment>> {
         self.state.lock().unsynced.back().cloned()
     }
 
-    /// News when the durable end has moved or the log was fenced.
+    /// Returns the [`Notify`] that fires when the flushed offset advances or the log fails.
     pub(crate) fn synced(&self) -> &Notify {
         &self.synced
     }
 
-    /// A segment that is written to from now on. Called before anything in it is published.
+    /// Registers a new active segment. Must be called before any record in the segment is published.
     pub(crate) fn begin_segment(&self, segment: Arc<Segment>) {
         let mut state = self.state.lock();
         state.unsynced.push_back(segment);
         state.has_new_name = true;
     }
 
-    /// Whether the flush thread is to come by after a while; true once until it has.
+    /// Marks a delayed background flush as scheduled. Returns `true` if none was pending, in which case the caller must
+    /// submit the job.
     pub(crate) fn schedule(&self) -> bool {
         raise(&self.is_scheduled)
     }
 
-    /// Whether the flush thread is to come by at once; true once until it has.
+    /// Marks an immediate background flush as requested. Returns `true` if none was pending, in which case the caller
+    /// must submit the job.
     pub(crate) fn request(&self) -> bool {
         raise(&self.is_requested)
     }
 
-    /// The flush thread has come by: what is appended from now on asks for it again.
+    /// Clears the pending flag at the start of a background flush, so that later appends ask for another flush.
     pub(crate) fn begin_background(&self, why: Why) {
         let flag = match why {
             Why::Scheduled => &self.is_scheduled,
@@ -218,19 +227,21 @@ impl Flush {
         };
         // Relaxed: ordered by the fence.
         flag.store(false, Ordering::Relaxed);
-        // SeqCst: lowering comes before, reading the end of the log after; an appender publishes before the fence in
-        // `raise` and looks at the flag after it. So either it sees the flag down, or this flush sees its batch.
+        // SeqCst: pairs with the fence in `raise`. This thread clears the flag and then reads the log end offset. An
+        // appender publishes its batch and then reads the flag. So either the appender sees the cleared flag, or this
+        // flush sees the batch.
         fence(Ordering::SeqCst);
     }
 
-    /// Waits until everything below `offset` is durable, and leads if nobody does.
+    /// Blocks until all records below `offset` are fsynced. The caller becomes the leader if there is none.
     pub(crate) fn sync_to(&self, log: &Log, offset: Offset) -> Result<()> {
-        // Relaxed: a hint for how to write.
+        // Relaxed: only a hint for the writer's choice of write pattern.
         self.awaited.fetch_add(1, Ordering::Relaxed);
         self.reach(log, offset)
     }
 
-    /// The same for the flush thread, which nobody waits for.
+    /// Blocks until all records below `offset` are fsynced, without counting the call in `syncs_awaited`. Background
+    /// flushes use this.
     pub(crate) fn reach(&self, log: &Log, offset: Offset) -> Result<()> {
         if self.durable() >= offset {
             return Ok(());
@@ -238,18 +249,19 @@ impl Flush {
         self.lead_until(log, |_| self.durable() >= offset)
     }
 
-    /// Syncs everything that is committed, without counting as a waiter. It also settles what a dead process left, even
-    /// if that is only an empty segment: compaction waits for that.
+    /// Fsyncs all appended records without counting the call in `syncs_awaited`. Also fsyncs the data that a crashed
+    /// process left, even if that is only an empty segment, because compaction waits for that.
     pub(crate) fn catch_up(&self, log: &Log) -> Result<()> {
         let end = log.end();
         if self.journal.lock().is_unsettled {
-            // A name is new until the first sync of a session.
+            // The directory needs an fsync until the first one after opening has run.
             self.lead_until(log, |state| !state.has_new_name)?;
         }
         self.reach(log, end)
     }
 
-    /// Puts to rest what was sealed with nothing appended behind it, which nobody waits for.
+    /// Fsyncs and retires the sealed segments. This is needed after a roll without a following append, which no writer
+    /// waits for.
     pub(crate) fn sync_sealed(&self, log: &Log) -> Result<()> {
         self.lead_until(log, |state| state.unsynced.len() <= 1)
     }
@@ -290,10 +302,10 @@ impl Flush {
         }
     }
 
-    /// Lets those catch up who waited just now, for a part of what a sync takes. Returns how many the next one serves: what
-    /// they wait for was appended before they came.
+    /// Waits up to `gather_timeout` for the threads of the previous group to return. Returns the number of waiters that
+    /// the next fsync serves: each of them appended its records before it began to wait.
     fn gather(&self) -> usize {
-        // Not by the log's clock, which may stand still.
+        // Use the system clock, because the log's clock may be a manual one.
         let deadline = Deadline::after(self.state.lock().patience);
         loop {
             {
@@ -306,7 +318,7 @@ impl Flush {
         }
     }
 
-    /// Syncs everything that is committed now. One thread at a time.
+    /// Fsyncs all records appended so far. Only the current leader may call this.
     fn lead(&self, log: &Log) -> Result<()> {
         let end = log.end();
         let (segments, has_new_name) = {
@@ -316,7 +328,7 @@ impl Flush {
         // Before the sync, while `end` is still the end of the last append and is found without a scan.
         let recovery_point = point_at(end, &segments);
         if seeded_bug!("ack_before_sync") {
-            // Release: as below.
+            // Release: pairs with the Acquire in `durable`.
             self.durable.store(end, Ordering::Release);
         }
         if let Err(error) = self.sync_or_rewrite(log, &segments, has_new_name) {
@@ -350,7 +362,7 @@ impl Flush {
         segments.iter().try_for_each(|segment| sync_retry::verify(segment, self.durable()))
     }
 
-    /// Fences the log, unless the sync may be tried again.
+    /// Handles a failed fsync: marks the log as failed unless the error is retriable.
     fn sync_failed(&self, log: &Log, segments: &[Arc<Segment>], has_new_name: bool, error: io::Error) -> Error {
         if !SyncRetry::allows(&error, segments) {
             return self.fence_off(log, error);
@@ -361,9 +373,11 @@ impl Flush {
         error
     }
 
-    /// The log was found as a dead process left it: all of it is in the page cache, and nobody knows what of it is on
-    /// the disk. The first sync writes it again, from the recovery point's segment on, and is acked once that is noted
-    /// durably: until then a power cut could have recovery begin before a hole.
+    /// Prepares the first fsync after a process crash.
+    ///
+    /// The whole log is in the page cache, but it is unknown how much of it is on disk. The first fsync therefore
+    /// rewrites the log from the recovery point's segment on. It is acked only after the new recovery point is
+    /// persisted, because until then a power loss could make recovery start before a hole.
     pub(crate) fn settle_first(&self) {
         for segment in &self.state.lock().unsynced {
             segment.doubt();
@@ -377,8 +391,9 @@ impl Flush {
             if !journal.is_unsettled {
                 return Ok(());
             }
-            // The end, in any case: a later recovery that began before a hole would cut what is acked now. Where the last
-            // segment cannot be read, and was passed over, it is the next one's beginning.
+            // Always move the recovery point to the log end: a later recovery that started before a hole would truncate
+            // the records that are acked now. If the last segment is unreadable and was skipped, use the start of the
+            // next segment.
             let next = RecoveryPoint { offset: end, segment: end, position: FIRST_FRAME };
             let recovery_point = point_at(end, segments).unwrap_or(next);
             journal.write(log, recovery_point, Left::Open)?;
@@ -389,7 +404,7 @@ impl Flush {
         Ok(())
     }
 
-    /// Makes durable what was last written into the control file. Not under its lock: dropping a log takes that, and
+    /// Fsyncs the control file. The fsync runs outside the `control` lock, because dropping a log takes that lock and
     /// must not wait for the disk.
     fn sync_journal(&self) -> io::Result<()> {
         let mut has_failed = self.has_journal_failed.lock();
@@ -405,7 +420,8 @@ impl Flush {
         synced
     }
 
-    /// Takes the segments off the list that are sealed and were just synced: all but the last.
+    /// Removes the sealed segments that were just fsynced from the unsynced list, and returns them. These are all of
+    /// `synced` except the last.
     fn retire(&self, synced: &[Arc<Segment>]) -> Vec<Arc<Segment>> {
         let mut state = self.state.lock();
         let sealed = synced.len().saturating_sub(1);
@@ -445,7 +461,7 @@ impl Flush {
         }
     }
 
-    /// Notes, with the next write of the control file, that a snapshot of the producers is on the disk.
+    /// Makes the next write of the control file record that a producer snapshot is on disk.
     pub(crate) fn note_producers(&self) {
         self.journal.lock().checkpoint.has_producers = true;
     }
@@ -456,7 +472,8 @@ impl Flush {
         self.journal.lock().frozen = Some(base);
     }
 
-    /// Before the first append of a session: from here on a crash must be seen as one.
+    /// Durably marks the log as open, so that recovery detects a crash from now on. Must be called before the first
+    /// append after opening.
     pub(crate) fn mark_open(&self, log: &Log) -> Result<()> {
         let written = {
             let mut journal = self.journal.lock();
@@ -472,8 +489,8 @@ impl Flush {
         Ok(())
     }
 
-    /// The last act of an orderly close, after everything was synced. Nothing is written into the control file after
-    /// it.
+    /// Marks the log as cleanly closed. This is the last step of a close, after all records are fsynced. The control
+    /// file is not written again afterwards.
     pub(crate) fn mark_clean(&self, log: &Log) -> Result<()> {
         if let Some(fence) = self.fence() {
             return Err(fence.error(log.partition()));
@@ -491,7 +508,7 @@ impl Flush {
             let recovery_point = match point_at(end, &segments) {
                 _ if end == journal.recovery_point.offset => journal.recovery_point,
                 Some(recovery_point) => recovery_point,
-                // Where the place cannot be said the log stays marked as open: recovery will find it.
+                // If the end position is unknown, the log stays marked as open and recovery finds the end.
                 None => return Ok(()),
             };
             let written = journal.write(log, recovery_point, Left::Clean);
@@ -505,12 +522,12 @@ impl Flush {
         }
     }
 
-    /// Notes, durably, that the log begins at `start`, which is on the disk and lies in the segment at `first`: those
-    /// before it are about to go.
+    /// Persists `start` as the log start offset. That offset must be durable and in the segment with base offset
+    /// `first`. The earlier segments are about to be deleted.
     pub(crate) fn note_start(&self, log: &Log, start: Offset, first: Offset) -> Result<()> {
         let durable = self.durable();
         let segments: Vec<_> = self.state.lock().unsynced.iter().cloned().collect();
-        // Recovery begins no earlier than the log.
+        // The recovery point must not precede the log start offset.
         let not_before = match self.recovery_point() {
             recovery_point if recovery_point.offset < start => point_at(durable, &segments),
             recovery_point => Some(recovery_point),
@@ -527,29 +544,30 @@ impl Flush {
         };
         let sync = || if seeded_bug!("start_not_synced") { Ok(()) } else { self.sync_journal() };
         let noted = write().and_then(|()| sync());
-        noted.map_err(|e| Error::io("note the start of the log in", log.spec.dir.join(CONTROL), e))
+        noted.map_err(|e| Error::io("write the log start offset to", log.spec.dir.join(CONTROL), e))
     }
 
     fn recovery_point(&self) -> RecoveryPoint {
         self.journal.lock().recovery_point
     }
 
-    /// The segment in which recovery would begin, as far as the control file was written; `None` while nobody knows what
-    /// a dead process has left on the disk, and once the log is fenced.
+    /// Returns the base offset of the segment in which recovery would start, according to the last write of the control
+    /// file. Returns `None` if the log has failed, or if data left by a crashed process has not been fsynced yet.
     pub(crate) fn recovery_segment(&self) -> Option<Offset> {
         let journal = self.journal.lock();
         let is_known = !journal.is_unsettled && !journal.is_fenced;
         is_known.then_some(journal.recovery_point.segment)
     }
 
-    /// Syncs the sealed segments, and moves the recovery point behind them.
+    /// Fsyncs the sealed segments and moves the recovery point past them.
     pub(crate) fn pass_sealed(&self, log: &Log) -> Result<()> {
         let Some(base) = self.last_segment().map(|last| last.base_offset()) else { return Ok(()) };
         if self.recovery_segment() >= Some(base) {
             return Ok(());
         }
         self.mark_open(log)?;
-        // A name is new until the first sync of a session, which settles what a dead process has left.
+        // The directory needs an fsync until the first one after opening, which also covers data left by a crashed
+        // process.
         self.lead_until(log, |state| state.unsynced.len() <= 1 && !state.has_new_name && self.durable() >= base)?;
         let mut journal = self.journal.lock();
         if journal.is_unsettled || journal.recovery_point.segment >= base {
@@ -557,10 +575,10 @@ impl Flush {
         }
         let behind = RecoveryPoint { offset: base, segment: base, position: FIRST_FRAME };
         let written = journal.write(log, behind, Left::Open);
-        written.map_err(|e| Error::io("note the recovery point in", log.spec.dir.join(CONTROL), e))
+        written.map_err(|e| Error::io("write the recovery point to", log.spec.dir.join(CONTROL), e))
     }
 
-    /// Notes the recovery point durably, so that no recovery ever begins before it.
+    /// Persists the current recovery point, so that no later recovery starts before it.
     pub(crate) fn hold_recovery_point(&self, log: &Log) -> Result<()> {
         let written = {
             let mut journal = self.journal.lock();
@@ -569,17 +587,17 @@ impl Flush {
             journal.write(log, recovery_point, left)
         };
         let held = written.and_then(|()| self.sync_journal());
-        held.map_err(|e| Error::io("note the recovery point in", log.spec.dir.join(CONTROL), e))
+        held.map_err(|e| Error::io("write the recovery point to", log.spec.dir.join(CONTROL), e))
     }
 
-    /// The control file is not to be touched any more: the directory's lock is about to be given back.
+    /// Stops all further fsyncs and control file writes, because the directory lock is about to be released.
     pub(crate) fn abandon(&self) {
         self.journal.lock().is_abandoned = true;
-        // Release: pairs with the Acquire in `reach`.
+        // Release: pairs with the Acquire in `lead_until`.
         self.is_abandoned.store(true, Ordering::Release);
     }
 
-    /// The topic was deleted: nothing is taken from now on, nothing is written, and everybody who waits is told.
+    /// Marks the log as deleted: rejects further appends, stops all writes and wakes every waiter.
     pub(crate) fn end_deleted(&self) {
         self.fence.get_or_init(|| Fence::Deleted);
         self.abandon();
@@ -588,7 +606,7 @@ impl Flush {
         self.synced.notify_all();
     }
 
-    /// Lets go of the segments of a log that has ended, once a sync that is under way is done with them.
+    /// Releases the segments of a closed or deleted log, after waiting for any fsync in progress.
     pub(crate) fn release_segments(&self) {
         let mut state = self.state.lock();
         while state.is_led {
@@ -597,14 +615,15 @@ impl Flush {
         state.unsynced.clear();
     }
 
-    /// A write or sync failed: nothing is taken from now on, and everybody who waits is told.
+    /// Marks the log as failed after a write or fsync error, wakes every waiter and raises an alert. Returns the error
+    /// that all further appends get.
     pub(crate) fn fence_off(&self, log: &Log, source: io::Error) -> Error {
         let (durable_end, reason) = (self.durable(), source.to_string());
         let is_first = self.fence.set(Fence::Failed { durable_end, source: Arc::new(source) }).is_ok();
-        let fence = self.fence.get().expect("it is set, by this thread or another");
+        let fence = self.fence.get().expect("the failure was set by this thread or another");
         {
-            // For the next session: it must not believe the page cache. If this fails too, the disk is asked anyway
-            // after a restart of the machine, and the caller has been told.
+            // Record the failure so that the next open does not trust the page cache. An error is ignored here: the
+            // caller already gets one, and after a reboot recovery reads from the disk anyway.
             let mut journal = self.journal.lock();
             journal.is_fenced = true;
             let recovery_point = journal.recovery_point;
@@ -621,15 +640,16 @@ impl Flush {
     }
 }
 
-/// Raises a flag; whether it was down.
+/// Sets `flag` and returns whether it was clear before.
 fn raise(flag: &AtomicBool) -> bool {
-    // SeqCst: see `begin_background`.
+    // SeqCst: pairs with the fence in `begin_background`.
     fence(Ordering::SeqCst);
-    // Relaxed, twice: ordered by the fence. The load spares the line when the flag is up, as it mostly is.
+    // Relaxed (both): ordered by the fence. The load avoids writing the cache line when the flag is already set, which
+    // is the common case.
     !flag.load(Ordering::Relaxed) && !flag.swap(true, Ordering::Relaxed)
 }
 
-/// Leadership; given back on the way out, also of a panic.
+/// A guard that releases the group commit leadership when dropped, including during a panic.
 struct Leading<'a> {
     flush: &'a Flush,
 }
@@ -652,14 +672,15 @@ fn sync(log: &Log, segments: &[Arc<Segment>], has_new_name: bool) -> io::Result<
     Ok(())
 }
 
-/// The place of `end` in the last of the segments that it can lie in. A roll may have added one since.
+/// Returns the recovery point for offset `end`, in the last segment that can contain it. A roll may have added a later
+/// segment since `end` was read.
 fn point_at(end: Offset, segments: &[Arc<Segment>]) -> Option<RecoveryPoint> {
     let Some(last) = segments.iter().rfind(|segment| segment.base_offset() <= end) else {
         return Some(RecoveryPoint { offset: end, segment: end, position: FIRST_FRAME });
     };
     let segment = last.base_offset();
     if end != segment && last.end_offset() < end {
-        // What lay between cannot be read and was passed over: the next append begins a segment.
+        // The records in between are unreadable and were skipped. The next append starts a new segment.
         return Some(RecoveryPoint { offset: end, segment: end, position: FIRST_FRAME });
     }
     let position = if end == segment { FIRST_FRAME } else { last.position_of(end)? };
@@ -679,11 +700,11 @@ impl Journal {
         left: Left,
     ) -> io::Result<()> {
         if self.is_abandoned {
-            return Err(io::Error::other("the log was given up"));
+            return Err(io::Error::other("the log is closed"));
         }
-        // A log that was fenced stays so, whatever a leader that was under way has to note.
+        // A failed log stays marked as failed, even if a leader that was still running writes afterwards.
         let left = if self.is_fenced { Left::Fenced } else { left };
-        // A leader that was overtaken by retention may name the end of a segment that is gone: where the first begins.
+        // Retention may have deleted the segment that a slow leader refers to. Use the start of the first segment then.
         let first = RecoveryPoint { offset: self.first_segment, segment: self.first_segment, position: FIRST_FRAME };
         let recovery_point = if recovery_point.segment < self.first_segment { first } else { recovery_point };
         let boot_id = self.boot_id.map_or_else(|| log.spec.fs.boot_id(), Ok)?;
@@ -708,12 +729,12 @@ mod tests {
     use crate::storage::control_file::Owner;
 
     #[test]
-    fn a_leader_lets_those_catch_up_who_waited_just_now() {
+    fn flush_leader_waits_for_previous_group_to_return() {
         let (log, mut writer) = Log::open(LogSpec::in_memory(TopicConfig::default())).expect("opened");
         let flush = log.flush();
         writer.append_one();
         {
-            // As after a round of two, with more patience than the test needs.
+            // Simulate a previous group of two, with a timeout that the test never reaches.
             let mut state = flush.state.lock();
             (state.crowd, state.patience) = (2, Duration::from_secs(600));
         }
@@ -723,14 +744,14 @@ mod tests {
                 yield_now();
             }
             writer.append_one();
-            assert_eq!(flush.durable(), 0, "the first has not waited for the second");
+            assert_eq!(flush.durable(), 0, "the leader did not wait for the second writer");
             log.sync_to(2).expect("synced");
         });
         assert_eq!((flush.durable(), flush.state.lock().crowd), (2, 2), "one sync for both");
     }
 
     #[test]
-    fn a_flush_that_somebody_asked_for_leaves_the_scheduled_one_scheduled() {
+    fn requested_flush_keeps_scheduled_flush_pending() {
         let (disk, dir) = (Simulated::memory(), Path::new("/p"));
         disk.create_dir(dir).expect("made");
         let owner = Owner { topic: TopicId(1), partition: 0 };
@@ -739,7 +760,7 @@ mod tests {
         assert!(flush.schedule() && !flush.schedule());
         assert!(flush.request());
         flush.begin_background(Why::Requested);
-        // Else every flush would leave one more job waiting for the interval to pass.
+        // Otherwise every requested flush would leave one more delayed job in the queue.
         assert!(!flush.schedule() && flush.request());
         flush.begin_background(Why::Scheduled);
         assert!(flush.schedule());

@@ -1,10 +1,10 @@
-//! A partition's log: segments in a row, one writer, any number of readers, and who waits for the disk together.
+//! A partition's log: a sequence of segments with one writer, any number of readers, and group commit.
 //!
 //! ```text
-//! log_start ≤ recovery point ≤ durable end ≤ end          log_start ≤ visible end ≤ end
-//! base offset of segment n+1 = end offset of segment n, also where compaction has left no record at that end
+//! log_start ≤ recovery point ≤ flushed offset ≤ log end          log_start ≤ high watermark ≤ log end
+//! base offset of segment n+1 = end offset of segment n, even if compaction has removed the last records
 //! ```
-//! The log knows offsets and batches; it knows no producers and no consumers.
+//! The log deals only with offsets and batches. Producers and consumers belong to higher layers.
 
 pub(crate) mod alert;
 pub(crate) mod config;
@@ -62,48 +62,48 @@ pub(crate) use cursor::{Cursor, Fetched};
 /// The time after which the flush thread repeats a sync that lacked space or a file descriptor.
 const SYNC_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a log is made of and how it behaves.
+/// The configuration of a log, and the shared services that it uses.
 #[derive(Clone, Debug)]
 pub(crate) struct LogSpec {
     pub(crate) fs: Arc<dyn Fs>,
     pub(crate) dir: PathBuf,
-    /// Where damaged files are put aside, if they are to be.
+    /// The directory that receives copies of corrupt files and truncated tails.
     pub(crate) quarantine: Arc<Quarantine>,
     pub(crate) partition: TopicPartition,
     pub(crate) owner: Owner,
     pub(crate) on_damage: OnDamage,
-    /// Bytes to be left free on the file system.
+    /// The number of bytes that must remain free on the file system.
     pub(crate) min_free: u64,
-    /// What all logs of the broker may take.
+    /// The disk budget that all logs of the broker share.
     pub(crate) budget: Arc<Budget>,
-    /// Who is told when it is fenced.
+    /// The channel for alerts about this log, such as a failed fsync or corruption.
     pub(crate) alerts: Arc<Alerts>,
     pub(crate) settings: Arc<Settings>,
     pub(crate) clock: Clock,
     pub(crate) workers: Workers,
-    /// Nothing is expected to be there: the topic is being made.
+    /// Whether the topic is being created, so that the directory is expected to be empty.
     pub(crate) is_new: bool,
-    /// Other hosts have it too: what is in it is on the disks of most of them.
+    /// Whether the log is replicated. Every record in a replicated log is already persisted on a quorum of nodes.
     pub(crate) is_replica: bool,
-    /// Only other hosts have it: nothing is in the directory.
+    /// The proxy to read through if the partition is stored only on other nodes. The directory then holds no records.
     pub(crate) remote: Option<Arc<Remote>>,
 }
 
-/// The threads that work ahead of and behind the appender; shared by all logs of a broker, started when needed.
+/// The background threads that all logs of a broker share. Each thread starts with its first job.
 #[derive(Clone, Debug)]
 pub(crate) struct Workers {
-    /// Prepares segments.
+    /// The thread that preallocates segments and prefaults their pages.
     pub(crate) prepare: Arc<Worker<Weak<Log>>>,
-    /// Syncs what nobody waits for.
+    /// The thread that runs background fsyncs.
     pub(crate) flush: Arc<Worker<(Weak<Log>, Why)>>,
-    /// Syncs control files. It is not the flush thread, because acks wait for that one.
+    /// The thread that fsyncs control files. It is separate from the flush thread, because acks wait for that thread.
     pub(crate) checkpoint: Arc<Worker<Weak<Log>>>,
-    /// What a task of the node is to repair, in a cluster.
+    /// The segments that a cluster node's repair task has to check.
     pub(crate) suspects: Arc<Suspects>,
 }
 
 impl Workers {
-    /// Nothing runs until the first job.
+    /// Creates the workers without starting any thread.
     pub(crate) fn new() -> Self {
         let prepare = |log: Weak<Log>| log.upgrade().iter().for_each(Log::prepare_segments);
         let flush = |(log, why): (Weak<Log>, Why)| log.upgrade().iter().for_each(|log| log.flush_behind(why));
@@ -117,41 +117,42 @@ impl Workers {
     }
 }
 
-/// One partition's log, as readers and waiters share it.
+/// The state of one partition's log that its writer, readers and fsync waiters share.
 #[derive(Debug)]
 pub(crate) struct Log {
     this: Weak<Log>,
     spec: LogSpec,
     segments: Segments,
-    /// The offset behind the last record that is committed.
+    /// The log end offset: the offset after the last appended record.
     end: AtomicU64,
     flush: Flush,
     compactor: Compactor,
     report: RecoveryReport,
-    /// The end offsets of the corrupt ranges that have had their alert. Guards only itself.
+    /// The end offsets of the corrupt ranges for which an alert was raised. This is a leaf lock.
     alerted: Mutex<BTreeSet<Offset>>,
-    /// Asked before records go.
+    /// The listener that is called before retention or compaction deletes records.
     summary: OnceLock<Weak<dyn Summary>>,
-    /// What is read in its place, since the partition has left this host or has come to it.
+    /// The log that replaces this one for readers, after the partition has moved to or from this node.
     successor: OnceLock<Arc<Log>>,
-    /// What was read before the partition came to this host.
+    /// The proxy through which the partition was read before it moved to this node.
     predecessor: OnceLock<Arc<Remote>>,
 }
 
-/// Somebody who keeps a summary of the log, and rebuilds it from the log.
+/// A holder of state that is derived from the log, and that must be persisted before records are deleted.
 pub(crate) trait Summary: Send + Sync + fmt::Debug {
-    /// Records before `end` are about to go: what they came to is to be on the disk when this returns.
+    /// Persists the state derived from the records before `end`, which are about to be deleted.
     ///
     /// # Errors
-    /// Why it is not; then they stay.
+    /// Fails if the state cannot be persisted. The records are then kept.
     fn before_losing(&self, end: Offset) -> Result<()>;
 }
 
 impl Log {
-    /// Opens or creates the log in `spec.dir`, whatever a crash left there, with the one hand that writes it.
+    /// Opens or creates the log in `spec.dir`, runs crash recovery, and returns the log with its only writer.
     ///
     /// # Errors
-    /// [`Error::Damaged`] for damage that is to be refused, [`Error::UnsupportedVersion`], [`Error::Io`].
+    /// [`Error::Damaged`] for corruption that the policy does not skip, [`Error::UnsupportedVersion`], or
+    /// [`Error::Io`].
     pub(crate) fn open(spec: LogSpec) -> Result<(Arc<Self>, LogWriter)> {
         let site = Site {
             fs: &*spec.fs,
@@ -218,7 +219,8 @@ impl Log {
         }
         let writer = LogWriter::new(Arc::clone(&log), tail, &recovered.spares);
         if is_unsettled || log.flush.durable() < log.end() {
-            // What a dead process left in the page cache, for readers who see only what is on the disk.
+            // Fsync the records that a crashed process left in the page cache, so that readers of durable records can
+            // see them.
             if log.spec.fs.allows_threads() {
                 log.request_flush();
             } else {
@@ -228,8 +230,10 @@ impl Log {
         Ok((log, writer))
     }
 
-    /// Segments that a dead process left in the page cache are synced like those that this one writes.
-    /// Also where all records are on the disk: a seal may not be, and without it the segments behind are cut.
+    /// Registers the segments that a crashed process left in the page cache for the next fsync.
+    ///
+    /// This is needed even if all records are on disk: a seal may not be, and without the seal recovery would truncate
+    /// the segments that follow.
     fn take_up_unsynced(&self, durable_base: Offset, tail: Option<&SegmentWriter>) -> Result<()> {
         let tail_base = tail.map(|tail| tail.segment().base_offset());
         for base in self.segments.bases() {
@@ -237,7 +241,7 @@ impl Log {
                 continue;
             }
             match self.segments.open_unsynced(self, base) {
-                // Recovery has said so, and was told to go on.
+                // Recovery has already reported this corruption, and the policy is to skip it.
                 Err(Error::Damaged(_)) if self.passes_over_damage() => {}
                 opened => self.flush.begin_segment(opened?),
             }
@@ -251,81 +255,81 @@ impl Log {
         Ok(())
     }
 
-    /// Has somebody asked before records go. The first who wants that stays.
+    /// Registers the listener that is called before records are deleted. Only the first registration has an effect.
     pub(crate) fn summarize(&self, summary: Weak<dyn Summary>) {
         let _ = self.summary.set(summary);
     }
 
-    /// Records before `end` are about to go, to retention or compaction. Waits for the disk now and then, and for the
-    /// appender: nothing that it waits for may be held.
+    /// Notifies the [`TruncationListener`] that retention or compaction is about to delete records before `end`. The
+    /// call may wait for an fsync and for the append lock, so the caller must hold no lock that either of them needs.
     ///
     /// # Errors
-    /// As [`Summary::before_losing`].
+    /// Returns the error of [`TruncationListener::before_truncation`].
     pub(crate) fn before_losing(&self, end: Offset) -> Result<()> {
         self.summary.get().and_then(Weak::upgrade).map_or(Ok(()), |summary| summary.before_losing(end))
     }
 
-    /// What was found when the log was opened.
+    /// Returns the report of the recovery that ran when the log was opened.
     pub(crate) fn report(&self) -> &RecoveryReport {
         &self.report
     }
 
-    /// The partition, as it is named to people.
+    /// Returns the topic name and partition number of this log.
     pub(crate) fn partition(&self) -> &TopicPartition {
         &self.spec.partition
     }
 
-    /// Whose log it is.
+    /// Returns the topic ID and partition number of this log.
     pub(crate) fn place(&self) -> (TopicId, PartitionId) {
         (self.spec.owner.topic, self.spec.owner.partition)
     }
 
-    /// Whether a whole segment lies between the two.
+    /// Returns whether `to` is in a later segment than `from`.
     pub(crate) fn has_segment_between(&self, from: Offset, to: Offset) -> bool {
         self.segments.base_of(to) > self.segments.base_of(from)
     }
 
-    /// Its directory.
+    /// Returns the directory that holds the log's files.
     pub(crate) fn dir(&self) -> &Path {
         &self.spec.dir
     }
 
-    /// The topic's settings.
+    /// Returns the topic's current configuration.
     pub(crate) fn settings(&self) -> &Settings {
         &self.spec.settings
     }
 
-    /// What is known of it, if only other hosts have it.
+    /// Returns the proxy if the partition is stored only on other nodes.
     pub(crate) fn remote(&self) -> Option<&Arc<Remote>> {
         self.spec.remote.as_ref()
     }
 
-    /// The first offset.
+    /// Returns the log start offset.
     pub(crate) fn start(&self) -> Offset {
         self.remote().map_or_else(|| self.segments.log_start(), |remote| remote.start())
     }
 
-    /// The offset behind the last record that is committed.
+    /// Returns the log end offset: the offset after the last appended record.
     pub(crate) fn end(&self) -> Offset {
         if let Some(remote) = self.remote() {
             return remote.end();
         }
-        // Acquire: pairs with the Release in `publish`; the records below were committed before it.
+        // Acquire: pairs with the Release in `publish`, so the records below this offset are fully written.
         self.end.load(Ordering::Acquire)
     }
 
-    /// The offset behind the last record that is on the disk: on this one, or, where other hosts have the log too, on
-    /// those of most of them.
+    /// Returns the offset after the last durable record. A record is durable once it is fsynced locally or, in a
+    /// replicated log, persisted on a quorum.
     pub(crate) fn durable_end(&self) -> Offset {
         if self.is_replica() { self.end() } else { self.flush.durable() }
     }
 
-    /// Whether other hosts have the log too.
+    /// Returns whether the log is replicated across a cluster.
     pub(crate) fn is_replica(&self) -> bool {
         self.spec.is_replica
     }
 
-    /// The offset behind the last record that a reader may see: the high watermark.
+    /// Returns the high watermark: the offset after the last record that a reader with this `visibility` may see.
     pub(crate) fn visible_end(&self, visibility: Visibility) -> Offset {
         match visibility {
             Visibility::Committed if self.flush.fence().is_none() => self.end(),
@@ -333,20 +337,21 @@ impl Log {
         }
     }
 
-    /// The first offset, and the one behind the last record, as they are now: whoever has the log is asked.
+    /// Returns the range from the log start offset to the log end offset. A proxy log first fetches the current values
+    /// from a replica.
     ///
     /// # Errors
-    /// [`Error::Timeout`] if that are other hosts, and none of them answers.
+    /// [`Error::Timeout`] if the partition is stored on other nodes and none of them responds.
     pub(crate) fn offsets(&self) -> Result<Range<Offset>> {
         self.remote().map_or(Ok(0), |remote| remote.offset_of(Start::Latest))?;
         let start = self.start();
         Ok(start..self.known_end().max(start))
     }
 
-    /// An offset that the log has, its end included.
+    /// Returns `offset` if it is between the log start offset and the log end offset, inclusive.
     ///
     /// # Errors
-    /// [`Error::OffsetOutOfRange`], and as [`offsets`](Self::offsets).
+    /// [`Error::OffsetOutOfRange`], or an error of [`offsets`](Self::offsets).
     pub(crate) fn check_offset(&self, offset: Offset) -> Result<Offset> {
         if (self.start()..=self.end()).contains(&offset) {
             return Ok(offset);
@@ -358,10 +363,10 @@ impl Log {
         Err(Error::OffsetOutOfRange { partition: self.partition().clone(), offset, first, end })
     }
 
-    /// The offset that `start` is now.
+    /// Resolves the start position `start` to an offset.
     ///
     /// # Errors
-    /// [`Error::OffsetOutOfRange`]; why the log cannot be searched.
+    /// [`Error::OffsetOutOfRange`], or the read error of a search by timestamp.
     pub(crate) fn offset_of(self: &Arc<Self>, start: Start, visibility: Visibility) -> Result<Offset> {
         if let Some(remote) = self.remote() {
             return remote.offset_of(start);
@@ -374,7 +379,8 @@ impl Log {
         }
     }
 
-    /// The offset of the first record of `time` or later; the visible end where there is none.
+    /// Returns the offset of the first record whose timestamp is at least `time`, or the high watermark if there is
+    /// none.
     pub(crate) fn offset_for_time(self: &Arc<Self>, time: Timestamp, visibility: Visibility) -> Result<Offset> {
         if let Some(remote) = self.remote() {
             return remote.offset_of(Start::Timestamp(time));
@@ -383,14 +389,14 @@ impl Log {
         Ok(self.first_since(time, visible)?.map_or(visible, |(offset, _)| offset))
     }
 
-    /// The first record of `time` or later below `visible`, with its timestamp.
+    /// Returns the offset and timestamp of the first record below `visible` whose timestamp is at least `time`.
     pub(crate) fn first_since(
         self: &Arc<Self>,
         time: Timestamp,
         visible: Offset,
     ) -> Result<Option<(Offset, Timestamp)>> {
         for base in self.segments.bases() {
-            // It may lie in a file that is missing before this one.
+            // The record may be in a missing file that precedes this segment.
             if self.is_replica()
                 && base > self.start()
                 && let Err(error @ Error::Damaged(_)) = Cursor::new(Arc::clone(self), base - 1).next(visible)
@@ -398,7 +404,7 @@ impl Log {
                 return Err(error);
             }
             let segment = match self.segments.open(self, base) {
-                // It was let go since it was listed.
+                // Retention deleted the segment after it was listed.
                 Err(_) if base < self.start() && self.segments.base_of(base).is_none() => continue,
                 Err(Error::Damaged(_)) if self.passes_over_damage() => continue,
                 opened => opened?,
@@ -409,7 +415,7 @@ impl Log {
             let mut cursor = Cursor::at_position(Arc::clone(self), &segment, segment.position_before_time(time));
             loop {
                 let fetched = match cursor.next(visible) {
-                    // The log's start has overtaken the search.
+                    // Retention moved the log start offset past the cursor.
                     Err(Error::OffsetOutOfRange { first, .. }) if first < visible => {
                         cursor.seek(first);
                         continue;
@@ -432,10 +438,10 @@ impl Log {
         Ok(None)
     }
 
-    /// When the next record from `position` on was created; `None` where there is none below `visible`.
+    /// Returns the timestamp of the first record at or after `position`, or `None` if there is none below `visible`.
     ///
     /// # Errors
-    /// As a read.
+    /// Fails if the record cannot be read.
     pub(crate) fn time_of_next(self: &Arc<Self>, position: Offset, visible: Offset) -> Result<Option<Timestamp>> {
         if let Some(remote) = self.remote() {
             return remote.time_of_next(position);
@@ -450,7 +456,7 @@ impl Log {
         Ok(None)
     }
 
-    /// The first of the visible records that have the latest timestamp, with it.
+    /// Returns the offset and timestamp of the first record below `visible` that has the largest timestamp.
     pub(crate) fn latest_record(self: &Arc<Self>, visible: Offset) -> Result<Option<(Offset, Timestamp)>> {
         let mut latest = None;
         for base in self.segments.bases() {
@@ -460,7 +466,7 @@ impl Log {
                 opened => opened?,
             };
             let end = segment.end_offset();
-            // What a whole segment has its index knows.
+            // If the entire segment is visible, its index has the largest timestamp.
             let found = match base >= self.start() && end <= visible {
                 true => (base < end).then(|| segment.latest()),
                 false => self.latest_within(base.max(self.start())..end.min(visible))?,
@@ -470,7 +476,7 @@ impl Log {
         latest.map_or(Ok(None), |latest| self.first_since(latest, visible))
     }
 
-    /// The latest timestamp of some records.
+    /// Returns the largest timestamp of the records in `offsets`.
     fn latest_within(self: &Arc<Self>, offsets: Range<Offset>) -> Result<Option<Timestamp>> {
         let mut latest = None;
         let mut cursor = Cursor::new(Arc::clone(self), offsets.start);
@@ -479,7 +485,7 @@ impl Log {
                 latest = latest.max(Some(fetched.batch()?.header().max_timestamp));
                 continue;
             }
-            // The log begins within it.
+            // The range starts inside this batch.
             fetched.inflate().map_err(|error| self.unreadable(&fetched, error))?;
             for record in fetched.batch()?.records_from(offsets.start) {
                 latest = latest.max(Some(record.map_err(|error| self.unreadable(&fetched, error))?.timestamp));
@@ -488,17 +494,18 @@ impl Log {
         Ok(latest)
     }
 
-    /// How many segments there are, and what they take on the disk.
+    /// Returns the number of segments and their size on disk in bytes.
     pub(crate) fn size(&self) -> (u64, u64) {
         self.segments.size(self.spec.settings.segment_bytes())
     }
 
-    /// How many segments were let go, and what they took.
+    /// Returns the number of deleted segments and the bytes that they used.
     pub(crate) fn deleted(&self) -> (u64, u64) {
         self.segments.deleted()
     }
 
-    /// By how much the oldest segment's latest timestamp lay ahead of the clock.
+    /// Returns how many milliseconds the oldest segment's largest timestamp was ahead of the clock at the last
+    /// retention check.
     pub(crate) fn ahead_ms(&self) -> u64 {
         self.segments.ahead_ms()
     }
@@ -507,13 +514,15 @@ impl Log {
         self.spec.on_damage != OnDamage::Refuse
     }
 
-    /// A read has met damage at `offset`: a replica has it repaired. What to wait for, if that is worth it.
+    /// Queues the segment of `offset` for repair if this log is a replica. Returns the candidate if the reader should
+    /// wait for the repair.
     fn report_damage(&self, offset: Offset) -> Option<Suspect> {
         let suspect = self.suspect(offset);
         (self.is_replica() && self.spec.workers.suspects.report(suspect) == Outlook::Awaited).then_some(suspect)
     }
 
-    /// Whether the segment of `offset` is being repaired. The partition has news when that ends.
+    /// Returns whether the segment of `offset` is being repaired. The partition's readers are notified when the repair
+    /// ends.
     pub(crate) fn awaits_repair(&self, offset: Offset) -> bool {
         self.is_replica() && self.spec.workers.suspects.is_awaited(self.suspect(offset))
     }
@@ -522,7 +531,8 @@ impl Log {
         Suspect { place: self.place(), base: self.segments.base_of(offset).unwrap_or(0) }
     }
 
-    /// Raises an alert for corruption that a reader has met, once for each place. A replica's repair has its own alerts.
+    /// Raises an alert for corruption that a reader found, once per corrupt range. Replicas are exempt, because the
+    /// repair raises its own alerts.
     fn alert_corruption(&self, damage: &Damage) {
         let is_first = damage.from < damage.to && !self.is_replica() && self.alerted.lock().insert(damage.to);
         if is_first {
@@ -530,14 +540,15 @@ impl Log {
         }
     }
 
-    /// Copies a damaged file aside, where that was asked for.
+    /// Copies a corrupt file to the quarantine directory if the corruption policy asks for that.
     fn put_aside(&self, path: &Path) {
         if self.spec.on_damage == OnDamage::Quarantine {
             self.spec.quarantine.put_aside(&*self.spec.fs, path);
         }
     }
 
-    /// A batch whose checksums hold and whose records make no sense: whoever wrote it was not this crate.
+    /// Returns the error for a batch that has valid checksums but malformed records. This crate never writes such a
+    /// batch.
     pub(crate) fn malformed(&self, fetched: &Fetched, reason: &'static str) -> Error {
         Error::Damaged(Arc::new(Damage {
             partition: self.spec.partition.clone(),
@@ -549,7 +560,7 @@ impl Log {
         }))
     }
 
-    /// Why records of a batch that is whole cannot be read.
+    /// Returns the error for an intact batch whose records cannot be decoded.
     pub(crate) fn unreadable(&self, fetched: &Fetched, error: BatchError) -> Error {
         match error {
             BatchError::Compressed(_) => Error::Unsupported {
@@ -564,34 +575,35 @@ impl Log {
         }
     }
 
-    /// Makes everything below `offset` durable, together with everybody who waits for the same. Where other hosts have
-    /// the log too it is.
+    /// Blocks until all records below `offset` are durable, sharing one fsync with concurrent callers. Returns
+    /// immediately for a replicated log, whose records are already persisted on a quorum.
     ///
     /// # Errors
-    /// [`Error::Fenced`] if this or an earlier sync failed.
+    /// [`Error::Fenced`] if this or an earlier fsync failed.
     pub(crate) fn sync_to(&self, offset: Offset) -> Result<()> {
         if self.is_replica() { Ok(()) } else { self.sync_here(offset) }
     }
 
-    /// Makes everything below `offset` durable on this host.
+    /// Blocks until all records below `offset` are fsynced on this node, even if the log is replicated.
     ///
     /// # Errors
-    /// As [`sync_to`](Self::sync_to).
+    /// [`Error::Fenced`] if this or an earlier fsync failed.
     pub(crate) fn sync_here(&self, offset: Offset) -> Result<()> {
         if self.remote().is_some() { Ok(()) } else { self.flush.sync_to(self, offset) }
     }
 
-    /// Everything that waits for the disk waits here.
+    /// Returns the log's group commit state.
     pub(crate) fn flush(&self) -> &Flush {
         &self.flush
     }
 
-    /// Why nothing can be appended any more, if so.
+    /// Returns the reason why the log rejects appends, if it has failed or was deleted.
     pub(crate) fn fence(&self) -> Option<&Fence> {
         self.flush.fence()
     }
 
-    /// Closes in order: everything synced, and the control file says so. The writer takes nothing more by now.
+    /// Closes the log cleanly: fsyncs all records and marks the control file as clean. The writer must have stopped
+    /// accepting appends.
     pub(crate) fn close(&self) -> Result<()> {
         let closed = self.sync_here(self.end()).and_then(|()| self.flush.mark_clean(self));
         self.save_append_times();
@@ -599,33 +611,34 @@ impl Log {
         closed
     }
 
-    /// The topic was deleted: the files are about to go.
+    /// Stops all work on the log because its topic was deleted and its files are about to be removed.
     pub(crate) fn end_deleted(&self) {
         self.compactor.abandon();
         self.segments.abandon();
         self.flush.end_deleted();
     }
 
-    /// Leaves the files to whoever opens them next.
+    /// Stops all background work on the log's files, so that another broker can open them.
     pub(crate) fn abandon(&self) {
         self.compactor.abandon();
         self.segments.abandon();
         self.flush.abandon();
     }
 
-    /// Has the disk catch up at once, on the flush thread; in this one where there are to be no threads.
+    /// Requests an immediate fsync on the flush thread. On a file system without threads, the fsync runs in the calling
+    /// thread.
     pub(crate) fn request_flush(self: &Arc<Self>) {
         if !self.spec.fs.allows_threads() {
             self.flush_behind(Why::Requested);
         } else if self.flush.request()
             && self.spec.workers.flush.submit((Arc::downgrade(self), Why::Requested)).is_err()
         {
-            // No thread can be had now: the next request tries again.
+            // The thread could not be started. Clear the flag so that the next request tries again.
             self.flush.begin_background(Why::Requested);
         }
     }
 
-    /// Has the disk catch up after the flush interval.
+    /// Schedules a background fsync after the topic's flush interval, if it has one.
     pub(crate) fn schedule_flush(self: &Arc<Self>) {
         self.schedule_flush_after(self.spec.settings.flush_interval());
     }
@@ -642,13 +655,15 @@ impl Log {
         }
     }
 
-    /// Has the control file synced after `delay`. Returns false if no thread could be started for that.
+    /// Schedules an fsync of the control file after `delay`. Returns `false` if the checkpoint thread could not be
+    /// started.
     fn schedule_checkpoint(&self, delay: Duration) -> bool {
         !self.spec.fs.allows_threads()
             || self.spec.workers.checkpoint.submit_at(Deadline::after(delay), Weak::clone(&self.this)).is_ok()
     }
 
-    /// Syncs what there is. A failure fences the log, and whoever comes next hears of it.
+    /// Runs a background fsync of all appended records. A retriable failure schedules another attempt. Any other I/O
+    /// error marks the log as failed, and later callers get that error.
     fn flush_behind(self: &Arc<Self>, why: Why) {
         self.flush.begin_background(why);
         let _ = self.flush.catch_up(self);
@@ -657,15 +672,15 @@ impl Log {
         }
     }
 
-    /// Has pages and segments made ready, where there are threads.
+    /// Asks the background thread to prefault pages and preallocate segments, if threads are allowed.
     fn prepare_soon(self: &Arc<Self>) {
         if self.spec.fs.allows_threads() {
-            // Without a thread the appender makes what it needs itself.
+            // If the thread cannot be started, the appender allocates what it needs.
             let _ = self.spec.workers.prepare.submit(Arc::downgrade(self));
         }
     }
 
-    /// Brings in the pages that come next, and sees to spare segments.
+    /// Prefaults the next pages of the active segment and preallocates further segments.
     fn prepare_segments(self: &Arc<Self>) {
         if let Some(last) = self.flush.last_segment() {
             last.make_ready();
@@ -686,8 +701,8 @@ impl Watcher for Log {
     }
 }
 
-/// Raises an alert for everything in a recovery that may have cost records. A half-written last batch is routine,
-/// and so is the unsynced segment of a replica, whose records the cluster still has.
+/// Raises an alert for every recovery finding that may have lost records. A half-written last batch is routine and
+/// raises none. Neither does the unsynced segment of a replica, whose records the cluster still has.
 fn alert(LogSpec { alerts, is_replica, .. }: &LogSpec, report: &RecoveryReport) {
     let RecoveryReport { partition, end_offset, torn, quarantined, skipped, corrupt, rebuilt, .. } = report;
     for path in rebuilt {
@@ -719,7 +734,7 @@ mod test_logs {
     use crate::platform::fs::{Fs, Simulated};
 
     impl LogSpec {
-        /// A new log in memory, whose clock stands still.
+        /// Returns the spec of a new log on an in-memory file system with a manual clock.
         pub(crate) fn in_memory(config: TopicConfig) -> Self {
             let fs = Arc::new(Simulated::memory());
             fs.create_dir("/p".as_ref()).expect("made");

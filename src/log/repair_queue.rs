@@ -1,4 +1,4 @@
-//! The segments of replicas in which a read has met damage, from then until they are repaired.
+//! The queue of replica segments in which a read found corruption and that await repair.
 
 use std::collections::BTreeMap;
 
@@ -7,27 +7,28 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
-/// A segment that is to be looked at. It may turn out whole: its reader may have had a file that is replaced by now.
+/// A segment that may be corrupt. It may turn out to be intact, because the reader that reported it may have held a
+/// file that has since been replaced.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Suspect {
     pub(crate) place: (TopicId, PartitionId),
-    /// Its base offset; 0 for what is missing before the first segment.
+    /// The segment's base offset, or 0 if records are missing before the first segment.
     pub(crate) base: Offset,
 }
 
-/// How the repair of a segment stands.
+/// The status of a segment's repair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Outlook {
-    /// Readers wait for it.
+    /// The repair is pending, and readers wait for it.
     Awaited,
-    /// It takes too long: readers are told of the damage. It is still tried.
+    /// The repair has taken too long, so readers get a corruption error. The node keeps retrying.
     Overdue,
 }
 
-/// Those of all logs of a broker.
+/// The repair candidates of all logs of a broker.
 #[derive(Debug)]
 pub(crate) struct Suspects {
-    /// Guards only itself.
+    /// The status of each candidate. This is a leaf lock.
     all: Mutex<BTreeMap<Suspect, Outlook>>,
     news: Notify,
 }
@@ -37,14 +38,14 @@ impl Suspects {
         Self { all: Mutex::default(), news: Notify::new() }
     }
 
-    /// Adds one, unless it is known.
+    /// Adds a segment to the queue unless it is already there, and returns its repair status.
     pub(crate) fn report(&self, suspect: Suspect) -> Outlook {
         let outlook = *self.all.lock().entry(suspect).or_insert(Outlook::Awaited);
         self.news.notify_all();
         outlook
     }
 
-    /// Whether readers are to wait for it.
+    /// Returns whether readers should wait for the segment's repair.
     pub(crate) fn is_awaited(&self, suspect: Suspect) -> bool {
         self.all.lock().get(&suspect) == Some(&Outlook::Awaited)
     }
@@ -55,24 +56,24 @@ impl Suspects {
         all.iter().filter(|(_, outlook)| **outlook == Outlook::Overdue).map(|(suspect, _)| suspect.place).collect()
     }
 
-    /// Waits for it as a thread; whether that has ended in time.
+    /// Blocks until the segment's repair finishes or becomes overdue. Returns `false` if `deadline` passes first.
     pub(crate) fn wait(&self, suspect: Suspect, deadline: Deadline) -> bool {
         self.news.wait(deadline, || (!self.is_awaited(suspect)).then_some(())).is_some()
     }
 
-    /// All of them, as soon as there is one.
+    /// Waits until the queue is not empty, and returns all candidates.
     pub(crate) async fn until_any(&self) -> Vec<Suspect> {
         let all = || self.all.lock().keys().copied().collect::<Vec<_>>();
         self.news.until(|| Some(all()).filter(|all| !all.is_empty())).await
     }
 
-    /// Readers are to wait for it no longer.
+    /// Marks the segment's repair as overdue, so that readers stop waiting for it.
     pub(crate) fn set_overdue(&self, suspect: Suspect) {
         self.all.lock().insert(suspect, Outlook::Overdue);
         self.news.notify_all();
     }
 
-    /// It is whole, or gone.
+    /// Removes a segment that is now intact or deleted from the queue, and wakes its readers.
     pub(crate) fn clear(&self, suspect: Suspect) {
         self.all.lock().remove(&suspect);
         self.news.notify_all();

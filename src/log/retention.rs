@@ -1,13 +1,13 @@
-//! Letting go of old segments: by bytes, age, records, what all groups have passed, or because somebody says so.
+//! Retention: deletes old segments by size, age, record count, consumer progress, or on request.
 //!
-//! The start of the log moves first, durably, and then files go: a crash between the two leaves files that the next
-//! open removes, and never a log with a hole in it. Only what is on the disk is let go of, and never the last segment.
+//! The new log start offset is persisted before any file is deleted. A crash in between leaves files that the next open
+//! removes, never a hole in the log. Only fsynced segments are deleted, and never the active one.
 //!
 //! As in Kafka, a limit on bytes or records deletes a segment only if at least the limit remains without it.
 //!
 //! Age compares a segment's [`retention_time`](Log::retention_time) with the clock:
 //! - a clock that jumps back keeps records longer, and deletes nothing early;
-//! - a clock that jumps forward cannot be told from time that has passed.
+//! - a clock that jumps forward is indistinguishable from elapsed time.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -19,17 +19,17 @@ use crate::log::Log;
 use crate::log::segments::{Freed, Piece, Unit};
 use crate::storage::segment::{FIRST_FRAME, Found, Segment};
 
-/// When a log lets go of what.
+/// The inputs of one retention check.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rule {
     pub(crate) retention: Retention,
     pub(crate) now: Timestamp,
-    /// The least offset that any group has committed; `None` where no group has, or nobody knows.
+    /// The lowest offset that any group has committed, or `None` if no group has committed or the offsets are unknown.
     pub(crate) passed: Option<Offset>,
 }
 
 impl Log {
-    /// The end of the last segment that a rule does not keep, if there is any: what lies before may go.
+    /// Returns the end offset of the last segment that `rule` allows to be deleted, or `None` if all segments are kept.
     pub(crate) fn end_of_old(&self, rule: &Rule) -> Option<Offset> {
         if self.fence().is_some() {
             return None;
@@ -71,7 +71,7 @@ impl Log {
         count
     }
 
-    /// Counts the records of a segment. Offsets that compaction has emptied and transaction markers are none.
+    /// Counts the records of a segment, excluding transaction markers and offsets that compaction has emptied.
     fn stored_records(&self, segment: &Segment) -> u64 {
         if segment.compacted().is_none() && !self.has_append_time(segment) {
             return segment.end_offset() - segment.base_offset();
@@ -90,7 +90,8 @@ impl Log {
         }
     }
 
-    /// How many of the oldest have nothing that is younger. One that cannot be read goes with the one behind it.
+    /// Returns how many of the oldest segments hold only records older than `age`. An unreadable segment is deleted
+    /// together with the next readable one.
     fn beyond_age(&self, sealed: &[Piece], now: Timestamp, age: Duration) -> usize {
         let mut count = 0;
         let mut ahead = 0;
@@ -113,7 +114,7 @@ impl Log {
         Some(oldest.map_or(Timestamp(i64::MIN), |oldest| self.retention_time(&oldest, now)))
     }
 
-    /// The end of that segment.
+    /// Returns the end offset of the oldest segment, if that segment is sealed and fsynced.
     pub(crate) fn end_of_oldest(&self) -> Option<Offset> {
         self.first_to_go().map(|oldest| oldest.end)
     }
@@ -124,18 +125,18 @@ impl Log {
         pieces.into_iter().next().filter(|oldest| !is_last && oldest.end <= self.flush.durable())
     }
 
-    /// The end of the log, if all records of the last segment are older than `age`: then it is time for another. The
-    /// segment may have to be read for that, so this is asked without the pen.
+    /// Returns the log end offset if all records of the active segment are older than `age`, which means that the log
+    /// should roll. This may read the segment, so call it without the append lock.
     pub(crate) fn end_if_expired(&self, now: Timestamp, age: Duration) -> Option<Offset> {
         let last = self.flush.last_segment()?;
         let end = last.end_offset();
         (end > last.base_offset() && is_older(self.retention_time(&last, now), now, age)).then_some(end)
     }
 
-    /// Lets go of whole segments that lie before `offset`, as far as it is on the disk.
+    /// Deletes the fsynced segments that end at or before `offset`.
     ///
     /// # Errors
-    /// [`Error::Io`] if the start of the log could not be moved: nothing is gone then.
+    /// [`Error::Io`] if the new log start offset could not be persisted. Nothing is deleted in that case.
     pub(crate) fn trim_to(&self, offset: Offset) -> Result<Freed> {
         let start = |log: &Self| log.segments.base_of(offset.min(log.flush.durable()));
         self.move_start(start)
@@ -145,7 +146,7 @@ impl Log {
     /// what happens on a replica that rolls after the leader has decided to delete.
     ///
     /// # Errors
-    /// As [`trim_to`](Self::trim_to).
+    /// [`Error::Io`] if the log start offset could not be persisted. Nothing is deleted in that case.
     pub(crate) fn delete_segments_before_start(&self) -> Result<Freed> {
         let removed = {
             let _arranging = self.segments.arrange();
@@ -158,28 +159,29 @@ impl Log {
         Ok(self.segments.remove_files(self, &removed))
     }
 
-    /// Deletes the files that were prepared to become segments. Returns whether there were any.
+    /// Deletes the preallocated segment files. Returns whether any were deleted.
     pub(crate) fn delete_spares(&self) -> bool {
         self.segments.delete_spares(self)
     }
 
-    /// Has the log begin at `offset`, wherever in a segment or batch that is; returns where it begins, which is further
-    /// on if it did already.
+    /// Advances the log start offset to `offset`, which may be inside a segment or batch. Returns the log start offset,
+    /// which is greater than `offset` if the log already started later.
     ///
     /// # Errors
-    /// [`Error::OffsetOutOfRange`] behind the end; [`Error::Fenced`] and [`Error::Io`] with nothing gone.
+    /// [`Error::OffsetOutOfRange`] if `offset` is past the log end. [`Error::Fenced`] or [`Error::Io`] after a disk
+    /// error, in which case nothing is deleted.
     pub(crate) fn delete_before(&self, offset: Offset) -> Result<Offset> {
         self.check_end(offset)?;
-        // The start of a log is on the disk.
+        // The log start offset must not exceed the flushed offset.
         self.sync_here(offset)?;
         self.move_start(|_| Some(offset))?;
         Ok(self.start())
     }
 
-    /// Refuses an offset behind the end.
+    /// Checks that `offset` is not past the log end offset.
     ///
     /// # Errors
-    /// [`Error::OffsetOutOfRange`], and as [`offsets`](Self::offsets).
+    /// [`Error::OffsetOutOfRange`], or an error of [`offsets`](Self::offsets).
     pub(crate) fn check_end(&self, offset: Offset) -> Result<()> {
         if offset <= self.end() {
             return Ok(());
@@ -201,7 +203,8 @@ impl Log {
             if start <= self.start() {
                 return Ok(Freed::default());
             }
-            // A replica's first file may be missing, and is repaired from where the others begin.
+            // A replica's first segment may be missing. Its repair then starts at the log start offset of the other
+            // replicas.
             let Some(first) = self.segments.base_of(start).or(self.is_replica().then_some(start)) else {
                 return Ok(Freed::default());
             };
@@ -221,7 +224,7 @@ fn stored_bytes(segment: &Segment) -> u64 {
     segment.position_of(end).unwrap_or_else(|| segment.position_before(end)).saturating_sub(FIRST_FRAME)
 }
 
-/// Whether a record of that time is older than `age`.
+/// Returns whether `time` is more than `age` before `now`.
 pub(crate) fn is_older(time: Timestamp, now: Timestamp, age: Duration) -> bool {
     let age = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
     time.0 < now.0.saturating_sub(age)

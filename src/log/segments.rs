@@ -1,7 +1,7 @@
-//! The segments of a log in their order, opened when somebody reads them and let go when nobody does.
+//! The ordered list of a log's segments. A segment is mapped on demand and unmapped when its last reader releases it.
 //!
-//! A list of base offsets is all that a long log costs: opening a topic does not depend on its backlog, and what is
-//! mapped is what is being read, what is being written, and what is not yet on the disk.
+//! A long log costs only its list of base offsets, so the time to open a topic does not depend on its backlog. The only
+//! mapped segments are those that are being read, being written or not yet fsynced.
 
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -17,20 +17,21 @@ use crate::storage::segment::header::{NoHeader, VERSION_SUPPORTED};
 use crate::storage::segment::preallocated::Spare;
 use crate::storage::segment::{FIRST_FRAME, Segment};
 
-/// Segments kept ready: at full speed one lasts a few hundredths of a second.
+/// The number of preallocated segments to keep ready. At full speed a segment fills in a few hundredths of a second.
 const SPARES_AHEAD: usize = 2;
 
 /// The segments of one log.
 #[derive(Debug)]
 pub(crate) struct Segments {
     log_start: AtomicU64,
-    /// Held by whoever takes segments off the list or puts others in their place, also over I/O; neither readers nor the appender take it.
+    /// The lock that serializes the removal and replacement of segments. It may be held during I/O. Readers and the
+    /// appender never take it.
     arranging: Mutex<()>,
     deleted_segments: Counter,
     deleted_bytes: Counter,
     /// See [`PartitionMetrics::oldest_ahead_ms`](crate::PartitionMetrics::oldest_ahead_ms).
     ahead_ms: AtomicU64,
-    /// In offset order. Guards the list; files are opened under a slot's own lock only.
+    /// The segments in offset order. This lock protects only the list; a file is opened under its slot's own lock.
     slots: RwLock<Vec<Arc<Slot>>>,
     spares: Mutex<Spares>,
     append_times: AppendTimes,
@@ -39,25 +40,25 @@ pub(crate) struct Segments {
 #[derive(Debug)]
 struct Slot {
     base: Offset,
-    /// What the file takes on the disk; 0 until somebody has looked.
+    /// The file's size on disk in bytes, or 0 until it has been measured.
     bytes: AtomicU64,
-    /// Guards only itself.
+    /// The mapped segment, if it is in use. The lock protects only this field.
     segment: Mutex<Weak<Segment>>,
-    /// What a sealed segment stores, once retention has measured it.
+    /// The bytes of frames in a sealed segment, cached once retention has measured them.
     stored_bytes: OnceLock<u64>,
     stored_records: OnceLock<u64>,
 }
 
-/// A segment that is there, whether or not anybody has it open.
+/// An entry of the segment list. The segment's file need not be open.
 #[derive(Clone, Debug)]
 pub(crate) struct Piece {
     pub(crate) base: Offset,
-    /// The offset behind it; [`Offset::MAX`] for the last one.
+    /// The base offset of the next segment, or [`Offset::MAX`] for the last segment.
     pub(crate) end: Offset,
     slot: Arc<Slot>,
 }
 
-/// What was let go.
+/// The number of segments and bytes that a deletion freed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Freed {
     pub(crate) segments: u64,
@@ -77,7 +78,7 @@ impl Slot {
     }
 }
 
-/// What a retention limit counts.
+/// The unit in which a retention limit is measured.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Unit {
     Bytes,
@@ -96,24 +97,25 @@ impl Piece {
     }
 }
 
-/// Files that are to become segments.
+/// The pool of preallocated files that will become segments.
 #[derive(Debug, Default)]
 struct Spares {
-    /// Ready, in the order of their making.
+    /// The files that are ready for use, oldest first.
     ready: Vec<Spare>,
-    /// Numbers of files that are there already, or in part; made use of first.
+    /// The numbers of files that may already exist, possibly incomplete. They are reused first.
     left_over: Vec<u64>,
     next_number: u64,
-    /// No more are to be made: the directory is about to be somebody else's.
+    /// Whether preallocation has stopped because the directory is about to be released.
     is_abandoned: bool,
-    /// Appends come without syncs between them.
+    /// Whether appends arrive without blocking fsyncs between them.
     is_streaming: bool,
-    /// The last segment was rolled before it was full. A spare has all its blocks, so it would be mostly waste.
+    /// Whether the last segment was rolled before it was half full. A preallocated file has all its blocks, so most of
+    /// it would then be wasted.
     is_slow: bool,
 }
 
 impl Spares {
-    /// The number of the next file to be made: its maker's alone.
+    /// Returns the number of the next file to create. No other caller gets the same number.
     fn number(&mut self) -> u64 {
         self.left_over.pop().unwrap_or_else(|| {
             self.next_number += 1;
@@ -123,7 +125,7 @@ impl Spares {
 }
 
 impl Segments {
-    /// The segments that were found on the disk.
+    /// Creates the list from the base offsets of the segments that recovery found.
     pub(crate) fn new(log_start: Offset, bases: &[Offset]) -> Self {
         let slot = |base: &Offset| Slot::new(*base, 0, Weak::new());
         Self {
@@ -143,18 +145,18 @@ impl Segments {
         &self.append_times
     }
 
-    /// The first offset of the log.
+    /// Returns the log start offset.
     pub(crate) fn log_start(&self) -> Offset {
-        // Acquire: pairs with the Release in `let_go_before`.
+        // Acquire: pairs with the Release in `unlink_before`.
         self.log_start.load(Ordering::Acquire)
     }
 
-    /// The base offsets, in order.
+    /// Returns the base offsets of all segments, in order.
     pub(crate) fn bases(&self) -> Vec<Offset> {
         self.slots.read().iter().map(|slot| slot.base).collect()
     }
 
-    /// The segments, in order, each with the offset behind it. The last one's is not known here.
+    /// Returns all segments in order, each with its end offset. The last segment's end is [`Offset::MAX`].
     pub(crate) fn pieces(&self) -> Vec<Piece> {
         let slots = self.slots.read();
         let ends = slots.iter().skip(1).map(|next| next.base).chain([Offset::MAX]);
@@ -166,30 +168,30 @@ impl Segments {
         let mut slots = self.slots.write();
         let base = segment.base_offset();
         slots.pop_if(|last| last.base == base);
-        assert!(slots.last().is_none_or(|last| last.base < base), "segment {base} is not behind the last one");
+        assert!(slots.last().is_none_or(|last| last.base < base), "segment {base} does not follow the last segment");
         slots.push(Slot::new(base, bytes, Arc::downgrade(segment)));
     }
 
-    /// Has the slot of a segment that is open already know it.
+    /// Caches an already open segment in its slot, so that readers share the mapping.
     pub(crate) fn keep(&self, segment: &Arc<Segment>) {
         if let Some((slot, _)) = self.find(segment.base_offset()) {
             *slot.segment.lock() = Arc::downgrade(segment);
         }
     }
 
-    /// The segment that `offset` lies in, or would.
+    /// Opens the segment whose offset range covers `offset`.
     pub(crate) fn open(&self, log: &Log, offset: Offset) -> Result<Arc<Segment>> {
         self.open_as(log, offset, true)
     }
 
-    /// The same for a segment that may not be on the disk.
+    /// Opens the segment whose offset range covers `offset`, without assuming that it has been fsynced.
     pub(crate) fn open_unsynced(&self, log: &Log, offset: Offset) -> Result<Arc<Segment>> {
         self.open_as(log, offset, false)
     }
 
     fn open_as(&self, log: &Log, offset: Offset, is_durable: bool) -> Result<Arc<Segment>> {
         let Some((slot, end)) = self.find(offset) else {
-            // In the log, and before every segment that is there.
+            // The offset is in the log but precedes every existing segment.
             let next = self.slots.read().first().map_or_else(|| log.end(), |first| first.base);
             return Err(self.damaged(log, offset, next, "the file is missing"));
         };
@@ -207,7 +209,7 @@ impl Segments {
                 return Err(Error::UnsupportedVersion { path: path(), found, supported: VERSION_SUPPORTED });
             }
             Ok(Err(NoHeader::Damaged(reason))) => return Err(self.damaged(log, slot.base, end, reason)),
-            // Between the look at the list and this compaction has put another one in its place, which has it all.
+            // Compaction replaced the segment after the lookup. The replacement covers the same offsets, so look again.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound && !self.has(&slot) => {
                 drop(cached);
                 return self.open_as(log, offset, is_durable);
@@ -228,7 +230,7 @@ impl Segments {
         Error::Damaged(Arc::new(Damage { partition: spec.partition.clone(), path, position: 0, from, to, reason }))
     }
 
-    /// The slot that `offset` lies in, and where it ends; `None` for the last one.
+    /// Returns the slot that covers `offset` and its end offset, which is `None` for the last segment.
     fn find(&self, offset: Offset) -> Option<(Arc<Slot>, Option<Offset>)> {
         let slots = self.slots.read();
         let behind = slots.partition_point(|slot| slot.base <= offset);
@@ -240,8 +242,8 @@ impl Segments {
         self.slots.read().iter().any(|other| Arc::ptr_eq(other, slot))
     }
 
-    /// Puts `segment` in the place of those with these base offsets. Called by whoever [arranges](Self::arrange) the
-    /// list, and has seen that they [are there](Self::are_there).
+    /// Replaces the segments with base offsets `bases` by `segment`. The caller must hold the [list
+    /// lock](Self::lock_for_edit) and must have checked that they [still exist](Self::contains_run).
     pub(crate) fn replace(&self, bases: &[Offset], segment: &Arc<Segment>) {
         let mut slots = self.slots.write();
         let first = slots.partition_point(|slot| slot.base < segment.base_offset());
@@ -250,7 +252,7 @@ impl Segments {
         assert!(replaced == bases, "segments {replaced:?} were on the list where {bases:?} are replaced");
     }
 
-    /// Whether segments with these base offsets stand one behind the other.
+    /// Returns whether the list has consecutive segments with exactly these base offsets.
     pub(crate) fn are_there(&self, bases: &[Offset]) -> bool {
         let slots = self.slots.read();
         let first = slots.partition_point(|slot| bases.first().is_some_and(|first| slot.base < *first));
@@ -258,68 +260,70 @@ impl Segments {
         there.take(bases.len()).eq(bases.iter().copied())
     }
 
-    /// Where the segment of `offset` begins.
+    /// Returns the base offset of the segment that covers `offset`.
     pub(crate) fn base_of(&self, offset: Offset) -> Option<Offset> {
         self.find(offset).map(|(slot, _)| slot.base)
     }
 
-    /// The last segment takes so much by now.
+    /// Records that the active segment now uses `bytes` on disk.
     pub(crate) fn note_bytes(&self, bytes: u64) {
         if let Some(last) = self.slots.read().last() {
-            // Relaxed: a number for people and for limits.
+            // Relaxed: the size is used only for metrics and limits.
             last.bytes.fetch_max(bytes, Ordering::Relaxed);
         }
     }
 
-    /// What a segment takes on the disk; nothing where that cannot be told.
+    /// Returns a segment's size on disk in bytes, or 0 if it cannot be determined.
     pub(crate) fn bytes_of(&self, log: &Log, piece: &Piece) -> u64 {
-        // Relaxed, here and below: as in `note_bytes`.
+        // Relaxed: the size is used only for metrics and limits.
         let known = piece.slot.bytes.load(Ordering::Relaxed);
         if known > 0 {
             return known;
         }
         let path = FileName::Segment(piece.base).path(&log.spec.dir);
         let bytes = log.spec.fs.allocated(&path).unwrap_or(0);
-        // Relaxed: whoever else has looked has found the same.
+        // Relaxed: concurrent callers store the same value.
         piece.slot.bytes.store(bytes, Ordering::Relaxed);
         bytes
     }
 
-    /// How many segments there are, and what they take, as far as somebody has looked; the others count as full.
+    /// Returns the number of segments and their total size on disk. A segment that has not been measured counts as
+    /// `bytes_full`.
     pub(crate) fn size(&self, bytes_full: u64) -> (u64, u64) {
         let slots = self.slots.read();
-        // Relaxed: as in `note_bytes`.
+        // Relaxed: the size is used only for metrics and limits.
         let bytes = |slot: &Arc<Slot>| Some(slot.bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0);
         (slots.len() as u64, slots.iter().map(|slot| bytes(slot).unwrap_or(bytes_full)).sum())
     }
 
-    /// Segments that were let go, and what they took.
+    /// Returns the number of deleted segments and the bytes that they used.
     pub(crate) fn deleted(&self) -> (u64, u64) {
         (self.deleted_segments.value(), self.deleted_bytes.value())
     }
 
     pub(crate) fn note_ahead(&self, ms: u64) {
-        // Relaxed: a number for people.
+        // Relaxed: only a metric.
         self.ahead_ms.store(ms, Ordering::Relaxed);
     }
 
     pub(crate) fn ahead_ms(&self) -> u64 {
-        // Relaxed: as above.
+        // Relaxed: only a metric.
         self.ahead_ms.load(Ordering::Relaxed)
     }
 
-    /// Keeps others from changing the list in the middle.
+    /// Takes the lock that keeps other threads from removing or replacing segments. Appending a segment stays possible.
     pub(crate) fn arrange(&self) -> impl Drop + '_ {
         self.arranging.lock()
     }
 
-    /// The segments that lie before `first`.
+    /// Returns the segments whose base offset is below `first`.
     pub(crate) fn before(&self, first: Offset) -> Vec<Piece> {
         self.pieces().into_iter().take_while(|piece| piece.base < first).collect()
     }
 
-    /// Takes segments off the list that lie before the one at `first`. `start`, in it, is the log's start by now,
-    /// durably. It moves before they go, so that whoever misses one finds out why.
+    /// Sets the log start offset to `start`, and removes and returns the segments before the one with base offset
+    /// `first`. `start` must be in that segment and already persisted. The start offset moves first, so a reader that
+    /// misses a segment can tell that it was deleted.
     pub(crate) fn let_go_before(&self, start: Offset, first: Offset) -> Vec<Piece> {
         // Release: pairs with the Acquire in `log_start`.
         self.log_start.store(start, Ordering::Release);
@@ -328,8 +332,8 @@ impl Segments {
         removed
     }
 
-    /// Takes the files of segments off the disk that are off the list; what that has freed. Who still reads one keeps
-    /// its map. A file that cannot be removed is removed at the next open.
+    /// Deletes the files of segments that were removed from the list, and returns the freed space. A reader that still
+    /// uses such a segment keeps its mapping. A file that cannot be deleted now is deleted at the next open.
     pub(crate) fn remove_files(&self, log: &Log, removed: &[Piece]) -> Freed {
         let mut freed = Freed::default();
         for piece in removed {
@@ -342,22 +346,22 @@ impl Segments {
         }
         if freed.segments > 0 {
             let (partition, segments, bytes) = (log.partition(), freed.segments, freed.bytes);
-            event!(target: "headwater::log::segments", INFO, "segments were let go", partition = partition, segments = segments, bytes = bytes);
+            event!(target: "headwater::log::segments", INFO, "deleted segments", partition = partition, segments = segments, bytes = bytes);
         }
         self.deleted_segments.add(freed.segments);
         self.deleted_bytes.add(freed.bytes);
         freed
     }
 
-    /// Files that a former session prepared.
+    /// Adopts the preallocated files that an earlier run left in the directory.
     pub(crate) fn take_left_over(&self, numbers: &[u64]) {
         let mut spares = self.spares.lock();
         spares.left_over = numbers.to_vec();
         spares.next_number = numbers.iter().max().map_or(0, |last| last + 1);
     }
 
-    /// A file of `bytes` bytes for the next segment: one that is ready, or one made on the spot with the first
-    /// `allocate` bytes.
+    /// Returns a file of `bytes` bytes for the next segment. If no preallocated file fits, creates one and allocates
+    /// its first `allocate` bytes.
     pub(crate) fn take_spare(&self, log: &Log, bytes: u64, allocate: u64) -> Result<Spare> {
         let (number, of_other_size) = {
             let mut spares = self.spares.lock();
@@ -367,26 +371,27 @@ impl Segments {
             let usual = log.spec.settings.segment_bytes();
             (spares.number(), spares.ready.extract_if(.., |spare| spare.bytes() != usual).collect::<Vec<_>>())
         };
-        // Made before the size of segments was altered.
+        // These files were preallocated before the segment size was altered.
         for spare in of_other_size {
             let _ = log.spec.fs.remove(spare.path());
         }
         self.make_spare(log, number, bytes, allocate, |_| Ok(()))
     }
 
-    /// Takes a spare back that could not become a segment.
+    /// Returns a preallocated file to the pool after a failed roll.
     pub(crate) fn give_back(&self, spare: Spare) {
         self.spares.lock().ready.insert(0, spare);
     }
 
-    /// Makes spares until enough are ready. A failure is left to the appender, who meets it again and can say it.
+    /// Preallocates segment files until enough are ready. Errors are ignored, because the appender will hit them too
+    /// and can report them.
     pub(crate) fn prepare(&self, log: &Log) {
         loop {
             let (number, is_streaming) = {
                 let mut spares = self.spares.lock();
-                // Before the first roll nobody knows whether the log will ever need a second segment.
+                // Before the first roll it is unknown whether the log will ever need a second segment.
                 let is_needed = self.slots.read().len() > 1 && !spares.is_slow;
-                // Records are not deleted to make room for a spare.
+                // Preallocation must not cause records to be deleted.
                 let has_room = log.spec.budget.is_below_mark(log.spec.settings.segment_bytes());
                 if !is_needed || !has_room || spares.is_abandoned || spares.ready.len() >= SPARES_AHEAD {
                     return;
@@ -405,7 +410,8 @@ impl Segments {
         }
     }
 
-    /// Makes the file with this number; if that fails, the number and what there is of the file are for the next.
+    /// Creates the preallocated file with this number. On failure, the next attempt reuses the number and any partial
+    /// file.
     fn make_spare(
         &self,
         log: &Log,
@@ -415,12 +421,13 @@ impl Segments {
         finish: impl Fn(&mut Spare) -> std::io::Result<()>,
     ) -> Result<Spare> {
         let LogSpec { fs, dir, .. } = &log.spec;
-        // An empty segment is not held back by the limits: the one before it can be deleted only once it exists.
+        // The space limits do not apply to an empty segment, because its predecessor can be deleted only once it
+        // exists.
         let taken = (allocate > FIRST_FRAME).then(|| log.check_space(allocate)).transpose();
         let made = taken.and_then(|_taken| {
             let made = Spare::make(&**fs, dir, number, bytes, allocate)
                 .and_then(|mut spare| finish(&mut spare).map(|()| spare));
-            made.map_err(|e| log.space_error("make", &FileName::Spare(number).path(dir), e, allocate))
+            made.map_err(|e| log.space_error("create", &FileName::Spare(number).path(dir), e, allocate))
         });
         if made.is_err() {
             self.spares.lock().left_over.push(number);
@@ -428,7 +435,7 @@ impl Segments {
         made
     }
 
-    /// Makes no more spares.
+    /// Stops the preallocation of segment files.
     pub(crate) fn abandon(&self) {
         self.spares.lock().is_abandoned = true;
     }
@@ -438,7 +445,7 @@ impl Segments {
         self.spares.lock().is_abandoned
     }
 
-    /// Deletes the spare files that nobody is working on. Returns whether there were any.
+    /// Deletes the preallocated files that are not in use. Returns whether any were deleted.
     pub(crate) fn delete_spares(&self, log: &Log) -> bool {
         let (ready, left_over) = {
             let mut spares = self.spares.lock();
@@ -452,12 +459,12 @@ impl Segments {
         paths.filter(|path| log.spec.fs.remove(path).is_ok()).count() > 0
     }
 
-    /// Lets go of those that are ready.
+    /// Closes the preallocated files that are ready, without deleting them.
     pub(crate) fn release_spares(&self) {
         self.spares.lock().ready.clear();
     }
 
-    /// Says what the next segments are for.
+    /// Records the current write pattern, which decides whether and how segments are preallocated.
     pub(crate) fn expect(&self, is_streaming: bool, is_slow: bool) {
         let mut spares = self.spares.lock();
         (spares.is_streaming, spares.is_slow) = (is_streaming, is_slow);

@@ -1,12 +1,13 @@
-//! Sync failures that do not fence the log: a full copy-on-write disk, and a lack of file descriptors.
+//! Retriable fsync failures, which do not mark the log as failed: a full copy-on-write disk, and a lack of file
+//! descriptors.
 //!
 //! Both pass without repair, so the waiters get a retriable error and a later sync tries again. The records stay in the
 //! log without an ack, as after a timeout.
 //!
 //! A second fsync alone proves nothing, because the kernel may have marked the unwritten pages clean, or dropped them.
-//! So after a full disk each sync writes the segments again and then verifies the unsynced frames. If one is gone, the
-//! log is fenced after all. An append that was in progress during the failure can commit at any later time, so only
-//! the appender can end this state. It accepts nothing new until then.
+//! So after a full disk each fsync rewrites the segments and then verifies the unsynced frames. If a frame is missing,
+//! the log is marked as failed after all. An append that was in progress during the failure can complete at any later
+//! time, so only the appender can end this state. It accepts no new batch until then.
 
 use std::io;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use crate::storage::segment::{FIRST_FRAME, Found, Segment};
 pub(crate) struct SyncRetry {
     /// Whether a sync ran out of space and the appender has not resumed since. It changes under the lock of `state`.
     must_rewrite: AtomicBool,
-    /// Guards only itself.
+    /// The failure count and the latest error. This is a leaf lock.
     state: Mutex<State>,
 }
 

@@ -13,11 +13,11 @@ use crate::ring::{Notify, Waiting};
 /// A task's wait for an offset to reach the disk.
 pub(crate) struct UntilDurable {
     waiting: Waiting<Synced>,
-    /// The number of retriable sync failures that are no news to this task.
+    /// The number of retriable fsync failures that preceded this wait or were already returned by it.
     failures_seen: u64,
 }
 
-/// Leads to the news of a log's durable end.
+/// An owning handle to the [`Notify`] that fires when a log's flushed offset advances.
 pub(crate) struct Synced(Arc<Log>);
 
 impl Deref for Synced {
@@ -33,10 +33,11 @@ impl UntilDurable {
         Self { waiting: Waiting::new(Synced(Arc::clone(log))), failures_seen: log.flush().retry().failures() }
     }
 
-    /// Ready once everything below `end` is on the disk, or never will be. Has the flush thread see to it.
+    /// Polls until all records below `end` are fsynced or the fsync fails. Requests a background flush if one is
+    /// needed.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>, log: &Arc<Log>, end: Offset) -> Poll<Result<()>> {
         if log.is_replica() {
-            // Most hosts have it on their disks, and this one may not have heard of it yet.
+            // A quorum has already persisted the records, even if this node has not applied them yet.
             return Poll::Ready(Ok(()));
         }
         let mut ask = || match log.fence() {
@@ -48,15 +49,15 @@ impl UntilDurable {
             return Poll::Ready(answer);
         }
         log.request_flush();
-        // Where there are no threads the sync has just been done, here.
+        // On a file system without threads, `request_flush` has just run the fsync inline.
         self.waiting.poll_ready(cx, ask)
     }
 }
 
-/// Waits until everything below `end` is on the disk.
+/// Waits until all records below `end` are fsynced.
 ///
 /// # Errors
-/// Why it never will be.
+/// Fails if the log has failed or was deleted, or if an fsync fails with a retriable error.
 pub(crate) async fn until_durable(log: &Arc<Log>, end: Offset) -> Result<()> {
     let mut durable = UntilDurable::new(log);
     poll_fn(|cx| durable.poll(cx, log, end)).await

@@ -1,4 +1,4 @@
-//! The one hand that writes a log: gives offsets, appends, rolls.
+//! The single writer of a log, which assigns offsets, appends batches and rolls segments.
 
 use std::io;
 use std::path::Path;
@@ -16,44 +16,45 @@ use crate::storage::segment::header::Header;
 use crate::storage::segment::writer::{Pace, SegmentWriter};
 use crate::storage::segment::{FIRST_FRAME, Found, Span};
 
-/// Bytes appended after which a sync is asked for, whatever the acks: so that neither a later sync nor the kernel's
-/// limit of dirty pages makes everybody wait at once, and recovery has little to walk.
+/// The number of appended bytes that triggers a background fsync, regardless of the acks setting. This bounds the stall
+/// of a later fsync, keeps the log below the kernel's dirty page limit, and shortens the recovery scan.
 const FLUSH_BYTES: u64 = 32 << 20;
 
-/// So much without a sync that somebody waits for is a stream.
+/// The number of bytes appended without a blocking fsync after which the writer treats the workload as streaming.
 const STREAM_BYTES: u64 = 1 << 20;
-/// So are batches of this size, synced or not: to write zeros ahead of them takes the disk longer than it saves a sync.
+/// The batch size from which the writer always treats the workload as streaming. Writing zeros ahead of such batches
+/// costs more time than it saves in the fsync.
 const STREAM_BATCH_BYTES: u64 = 256 << 10;
 
-/// How much is allocated at a time once the disk budget is nearly spent.
+/// The allocation step in bytes once the disk budget is nearly used up.
 const SMALL_STEP_BYTES: u64 = 256 << 10;
 
-/// The writer of one log. Its owner sees to it that there is one.
+/// The writer of one log. Each log has exactly one.
 #[derive(Debug)]
 pub(crate) struct LogWriter {
     log: Arc<Log>,
     current: Option<SegmentWriter>,
     end: Offset,
     is_marked_open: bool,
-    /// When the first record of the last segment came, by the broker's clock; `None` while it has none.
+    /// The broker's time when the active segment got its first record, or `None` while the segment is empty.
     begun: Option<Timestamp>,
-    /// Whether the last segment ages from its appends, so that the time of each is recorded.
+    /// Whether the active segment's age is measured by append time, so that the time of each append is recorded.
     records_times: bool,
     bytes_unflushed: u64,
     records_unflushed: u64,
-    /// Syncs that somebody had waited for when one was last noticed, and what was appended since.
+    /// The last observed count of blocking fsync requests. `bytes_since` counts the bytes appended since it changed.
     syncs_awaited: u64,
     bytes_since: u64,
 }
 
-/// A batch to be appended: encoded and checksummed, its base offset still open.
+/// An encoded and checksummed batch whose base offset is not assigned yet.
 #[derive(Debug)]
 pub(crate) struct Appending<'a> {
-    /// The whole batch; base offset and leader epoch are patched here.
+    /// The complete batch. The writer patches the base offset and leader epoch in place.
     pub(crate) bytes: &'a mut [u8],
-    /// How many offsets it takes.
+    /// The number of offsets that the batch occupies.
     pub(crate) count: u32,
-    /// The latest of its timestamps.
+    /// The largest record timestamp in the batch.
     pub(crate) max_timestamp: Timestamp,
 }
 
@@ -102,7 +103,7 @@ impl LogWriter {
         let pace = self.pace(bytes.len() as u64);
         self.make_room(bytes.len())?;
         let Self { log, current, .. } = self;
-        let current = current.as_mut().expect("there is room");
+        let current = current.as_mut().expect("`make_room` provides an active segment");
         self.records_times = self.records_times || needs_append_time(&log.spec, bytes, max_timestamp, now);
         if self.records_times {
             log.segments.append_times().record(current.segment().base_offset()..span.end_offset, now);
@@ -120,7 +121,7 @@ impl LogWriter {
         Ok(base_offset)
     }
 
-    /// From here on a crash must be seen as one.
+    /// Durably marks the log as open before the first write, so that recovery detects a crash.
     fn mark_open(&mut self) -> Result<()> {
         if !self.is_marked_open {
             self.log.flush.mark_open(&self.log)?;
@@ -129,20 +130,22 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Whether the last segment's first record is too old for another to follow it.
+    /// Returns whether the active segment has reached the topic's maximum segment age.
     fn is_old(&self, now: Timestamp) -> bool {
         let age = self.begun.and_then(|begun| u64::try_from(now.0.saturating_sub(begun.0)).ok());
         age.is_some_and(|age| age >= self.log.spec.settings.segment_age_ms())
     }
 
-    /// Begins a new segment if the last one is too old, or if everything in it is and the log still ends at `expired`:
-    /// only sealed segments can be let go, or repaired. [`Offset::MAX`] stands for any end. Whether it did.
+    /// Rolls the log if the active segment has reached its maximum age, or if all its records have expired and the log
+    /// still ends at `expired`. Returns whether the log was rolled.
+    ///
+    /// Only sealed segments can be deleted or repaired. `Some(Offset::MAX)` forces the roll of any non-empty segment.
     ///
     /// # Errors
-    /// As [`append`](Self::append).
+    /// Returns the same errors as [`append`](Self::append).
     pub(crate) fn roll_if_old(&mut self, now: Timestamp, expired: Option<Offset>) -> Result<bool> {
         let is_forced = expired == Some(Offset::MAX);
-        // After a crash the last segment may be sealed, with none behind it.
+        // After a crash the last segment may be sealed and have no successor.
         let last = if is_forced { self.log.segments.base_of(self.end) } else { self.segment() };
         let is_empty = last.is_none_or(|base| base == self.end);
         let is_to_roll = is_forced || self.is_old(now) || expired == Some(self.end);
@@ -154,8 +157,9 @@ impl LogWriter {
         Ok(true)
     }
 
-    /// Allocates a little of the last segment for a small append, whatever `min_free_bytes` and the disk budget say. It
-    /// often needs no space: a restart only forgets which blocks the segment has. A failure is left to the append.
+    /// Allocates space in the active segment for one small append, ignoring `min_free_bytes` and the disk budget. This
+    /// often takes no new space, because a restart only forgets which blocks the segment has. Errors are left for the
+    /// append to report.
     pub(crate) fn allocate_beyond_limits(&mut self) {
         const SMALL_APPEND: usize = 512;
         let Some(current) = &mut self.current else { return };
@@ -165,20 +169,20 @@ impl LogWriter {
             .any(|bytes: u64| current.reserve(lacking.start..lacking.end.min(lacking.start + bytes)).is_ok());
     }
 
-    /// Where the next batch goes.
+    /// Returns the offset that the next batch will get.
     pub(crate) fn end(&self) -> Offset {
         self.end
     }
 
-    /// Where the segment begins that is written to; `None` before the first.
+    /// Returns the base offset of the active segment, or `None` if there is none.
     pub(crate) fn segment(&self) -> Option<Offset> {
         self.current.as_ref().map(|current| current.segment().base_offset())
     }
 
-    /// Whether appends stream, or somebody waits for the disk between them.
+    /// Returns the write pattern for the next append: streaming, or with blocking fsyncs between appends.
     fn pace(&mut self, bytes: u64) -> Pace {
         let awaited = self.log.flush.syncs_awaited();
-        // No sender waits for the sync of a replica.
+        // No producer waits for the fsync of a replica.
         if bytes >= STREAM_BATCH_BYTES || self.log.is_replica() {
             self.bytes_since = STREAM_BYTES;
         } else if awaited != self.syncs_awaited {
@@ -188,16 +192,17 @@ impl LogWriter {
         if self.bytes_since > STREAM_BYTES { Pace::Stream } else { Pace::Synced }
     }
 
-    /// Has the last segment take the next `len` bytes, with blocks for them.
+    /// Ensures that the active segment has capacity and allocated blocks for `len` more bytes, rolling if necessary.
     fn make_room(&mut self, len: usize) -> Result<()> {
         if self.current.as_ref().is_none_or(|current| !current.has_room(len)) {
             self.roll(len)?;
         }
-        let current = self.current.as_mut().expect("`roll` has seen to it");
+        let current = self.current.as_mut().expect("`roll` creates an active segment");
         reserve(&self.log, current, len)
     }
 
-    /// Seals the last segment and begins a new one. Nothing is synced here. If it fails no record has changed.
+    /// Seals the active segment and starts a new one that fits a batch of `len` bytes. No record is fsynced here, and a
+    /// failure leaves all records unchanged.
     fn roll(&mut self, len: usize) -> Result<()> {
         let log = &self.log;
         if let Some(current) = &mut self.current {
@@ -211,7 +216,7 @@ impl LogWriter {
         let spare = log.segments.take_spare(log, bytes, FIRST_FRAME + len as u64)?;
         let (generation, base_offset) = (fs.random(), self.end);
         let header = Header { generation, base_offset, bytes, owner: *owner, compacted: None };
-        let failed = |e| log.space_error("begin a segment in", &log.spec.dir, e, bytes);
+        let failed = |e| log.space_error("create a segment in", &log.spec.dir, e, bytes);
         // An empty segment that is too small for the batch has the new one's name, so it is replaced and not sealed. The
         // recovery point may already be in it: the new header must be durable before the rename.
         let replaces = self.segment() == Some(base_offset);
@@ -220,9 +225,8 @@ impl LogWriter {
             log.segments.give_back(spare);
             return Err(failed(error));
         }
-        // Sealed before the next one has its name: a process that dies between the two leaves a log that ends in a
-        // sealed segment, and not one that looks as if frames were missing. Should the name fail, the next append
-        // tries again.
+        // Seal the old segment before the new one is renamed into place. A crash in between then leaves a log that ends
+        // in a sealed segment, not one that seems to lack frames. If the rename fails, the next append tries again.
         if let Some(current) = self.current.as_mut().filter(|_| !replaces)
             && let Err(error) = current.seal()
         {
@@ -234,7 +238,7 @@ impl LogWriter {
             log.segments.give_back(spare);
             failed(error)
         })?;
-        event!(target: "headwater::log::writer", DEBUG, "a segment is begun", partition = log.partition(), base_offset = base_offset);
+        event!(target: "headwater::log::writer", DEBUG, "created a new segment", partition = log.partition(), base_offset = base_offset);
         log.segments.push(next.segment(), next.allocated());
         log.flush.begin_segment(Arc::clone(next.segment()));
         self.current = Some(next);
@@ -246,7 +250,8 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Sees to it that what nobody waits for reaches the disk in time.
+    /// Requests or schedules a background fsync, so that records that no producer waits for also reach the disk in
+    /// time.
     fn ask_for_flush(&mut self, bytes: u64, records: u32) {
         self.bytes_unflushed += bytes;
         self.records_unflushed += u64::from(records);
@@ -260,11 +265,11 @@ impl LogWriter {
     }
 }
 
-/// There are no leaders to count yet.
+/// The leader epoch that is written into every batch. The log does not track leader changes.
 const EPOCH: LeaderEpoch = 0;
 
-/// Handles a failed write of a batch of `len` bytes. Where allocation reserves nothing, a full disk shows here, and the
-/// write is undone. Any other failure fences the log.
+/// Handles a failed write of a batch of `len` bytes. On a file system where allocation reserves no blocks, a full disk
+/// first shows up here, and the write is undone. Any other error marks the log as failed.
 fn write_failed(log: &Log, current: &mut SegmentWriter, len: usize, error: io::Error) -> Error {
     if !is_full(&error) || current.segment().reserves_blocks() {
         return log.flush.fence_off(log, error);
@@ -273,7 +278,7 @@ fn write_failed(log: &Log, current: &mut SegmentWriter, len: usize, error: io::E
     log.space_error("write", current.segment().path(), error, len as u64)
 }
 
-/// Allocates the few bytes of a seal. The limits do not hold that back, because only a sealed segment can be deleted.
+/// Allocates the few bytes of a seal. The space limits do not apply, because only a sealed segment can be deleted.
 fn reserve_seal(log: &Log, current: &mut SegmentWriter) -> Result<()> {
     let seal = current.lacks(0).map(|more| more.start..more.end.min(more.start + frame::HEAD_LEN));
     let reserved = current.clear_residue().and_then(|()| seal.map_or(Ok(()), |seal| current.reserve(seal)));
@@ -283,7 +288,8 @@ fn reserve_seal(log: &Log, current: &mut SegmentWriter) -> Result<()> {
 fn reserve(log: &Log, current: &mut SegmentWriter, len: usize) -> Result<()> {
     current.clear_residue().map_err(|e| log.space_error("zero", current.segment().path(), e, len as u64))?;
     let Some(mut more) = current.lacks(len) else { return Ok(()) };
-    // Near the end of the budget, a large step ahead would delete records or be refused while the batch still fits.
+    // Near the end of the budget, a large allocation step would delete records or be rejected although the batch still
+    // fits.
     if !log.spec.budget.is_below_mark(more.end - more.start) {
         let needed = frame::end_of(more.start, len as u64) + 2 * frame::HEAD_LEN;
         more.end = more.end.min(needed.max(more.start + SMALL_STEP_BYTES));
@@ -306,12 +312,12 @@ fn first_time(log: &Log, current: &SegmentWriter) -> Option<Timestamp> {
 }
 
 impl Log {
-    /// Refuses to take the last bytes of the disk, or of the broker's budget. What it gives is to be held until they are
-    /// allocated.
+    /// Reserves `needed` bytes, or fails if that would violate the minimum free space or the broker's disk budget. The
+    /// caller must hold the reservation until the bytes are allocated.
     pub(crate) fn check_space(&self, needed: u64) -> Result<Taken<'_>> {
         let LogSpec { fs, dir, min_free, budget, .. } = &self.spec;
         if *min_free > 0 {
-            let free = fs.free_space(dir).map_err(|e| Error::io("ask for free space of", dir, e))?;
+            let free = fs.free_space(dir).map_err(|e| Error::io("query the free space of", dir, e))?;
             if free < min_free.saturating_add(needed) {
                 budget.note_refused(needed);
                 let (path, min_free) = (dir.clone(), *min_free);
@@ -324,10 +330,11 @@ impl Log {
         })
     }
 
-    /// Returns by how much this log may exceed the budget, so that a spent budget can still be freed.
+    /// Returns how many bytes this log may exceed the disk budget by, so that an exhausted budget can still be freed.
     fn overdraft(&self) -> u64 {
         if self.partition().topic.is_internal() {
-            // Commits and acks are what frees consumed records. The broker's own logs keep themselves short.
+            // Offset commits and queue acks must succeed, because they free consumed records. Internal topics limit
+            // their own size.
             u64::MAX
         } else if self.is_replica() && self.settings().config().retention.until_consumed {
             // The batch is committed, and the deletion that would make room can only be applied after it. Producers are
@@ -338,7 +345,7 @@ impl Log {
         }
     }
 
-    /// Returns whether the budget is nearly spent, or the last allocation that was refused would be refused again.
+    /// Returns whether the disk budget is nearly used up, or the last rejected allocation would be rejected again.
     pub(crate) fn is_short_of_space(&self) -> bool {
         let LogSpec { fs, dir, min_free, budget, .. } = &self.spec;
         let refused = budget.refused();
@@ -347,7 +354,7 @@ impl Log {
             || refused > 0 && fs.free_space(dir).is_ok_and(|free| free < min_free.saturating_add(refused))
     }
 
-    /// What the system said when it was asked for space.
+    /// Converts an I/O error into [`Error::StorageFull`] if the disk is full, and into [`Error::Io`] otherwise.
     pub(crate) fn space_error(&self, what: &'static str, path: &Path, error: io::Error, needed: u64) -> Error {
         if !is_full(&error) {
             return Error::io(what, path, error);
