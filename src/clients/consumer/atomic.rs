@@ -1,4 +1,4 @@
-//! A commit together with the records that were made of what it commits: each is then made exactly once.
+//! Exactly-once processing: commits consumed offsets and the output records in one atomic step.
 
 use std::sync::Arc;
 
@@ -12,25 +12,28 @@ use crate::clients::producer::atomic::{AtomicBatch, AtomicBatchError, NO_CLUSTER
 use crate::common::error::{Error, Result};
 
 impl Batch<'_> {
-    /// Commits these records and stores what was made of them, both or neither, and waits until that is on the disks of
-    /// most nodes. `output` may be empty.
+    /// Commits this batch and appends `output` atomically: either both take effect or neither does. Blocks until a
+    /// quorum of nodes has the result on disk. `output` may be empty.
     ///
-    /// Do so with every batch that is polled: one that is dropped is passed over by the next commit, as ever.
+    /// Call this for every polled batch. If you drop a batch instead, the next commit covers its records although they
+    /// have no output.
     ///
     /// # Errors
-    /// [`AtomicBatchError`] gives the records back. **Do not send them again, but poll on**: what was not committed is lent
-    /// again, to this member or another.
+    /// [`AtomicBatchError`] contains the output records. **Do not resend them; keep polling.** A failed call rewinds
+    /// the consumer to the start of this batch, so the partition's owner, this member or another, receives the
+    /// uncommitted records again.
     ///
-    /// With [`Error::Evicted`] the consumer is no member any more. That may have come after both were done, and so may
-    /// [`Error::Closed`]. Nothing was done with [`Error::NoGroup`],
-    /// [`Error::NoCluster`], [`Error::Denied`], [`Error::TopicDeleted`], and [`Error::InvalidRecord`], which is for output
-    /// of another broker, or a poll from more than 4,000 partitions.
+    /// - After [`Error::Evicted`] (the consumer is no longer a member) or [`Error::Closed`], the commit and the output
+    ///   may both have taken effect.
+    /// - After [`Error::NoGroup`], [`Error::NoCluster`], [`Error::Denied`], [`Error::TopicDeleted`] or
+    ///   [`Error::InvalidRecord`], neither has. `InvalidRecord` means that `output` belongs to another broker, or that
+    ///   the batch spans more than 4,000 partitions.
     ///
     /// ```
-    /// use headwater::{AtomicBatch, Broker, Cluster, Error, Record, Start};
+    /// use headwater::{AtomicBatch, Broker, ClusterConfig, Error, Record, Start};
     /// use std::time::Duration;
     /// # fn main() -> headwater::Result<()> {
-    /// # let broker = Broker::builder().in_memory().cluster(Cluster::new("a", "127.0.0.1:0").insecure()).open()?;
+    /// # let broker = Broker::builder().in_memory().cluster(ClusterConfig::new("a", "127.0.0.1:0").insecure()).open()?;
     /// # let orders = broker.topic("orders").create()?;
     /// # orders.producer()?.send(Record::new("paid 19.90"))?;
     /// let mut invoices = broker.topic("invoices").atomic_batches().create()?.producer()?;
@@ -41,13 +44,13 @@ impl Batch<'_> {
     ///         output.push(&mut invoices, Record::new(&order.value().to_ascii_uppercase()))?;
     ///     }
     ///     match batch.commit_with(output) {
-    ///         Err(refused) if refused.error.is_retriable() => {} // what is still to be done comes again
+    ///         Err(failed) if failed.error.is_retriable() => {} // the consumer was rewound; poll again
     ///         committed => committed?,
     ///     }
     /// }
     ///
     /// let mut reader = orders.consumer(Start::Earliest).build()?;
-    /// let batch = reader.poll(Duration::from_secs(30))?.expect("one record is there");
+    /// let batch = reader.poll(Duration::from_secs(30))?.expect("one record was sent");
     /// assert!(matches!(*batch.commit_with(AtomicBatch::new()).unwrap_err().error, Error::NoGroup));
     /// # Ok(())
     /// # }
@@ -58,11 +61,13 @@ impl Batch<'_> {
         committed.map_err(|error| self.refused(output, error))
     }
 
-    /// As [`commit_with`](Self::commit_with), for tasks. Once it was polled it may be cancelled: both is done, or neither
-    /// and the records are lent again. Dropping it before that is dropping the batch.
+    /// Commits this batch and appends `output` atomically and asynchronously; see [`commit_with`](Self::commit_with).
+    ///
+    /// The future can be cancelled after its first poll: either both take effect, or neither does and the records are
+    /// delivered again. Dropping the future before its first poll is the same as dropping the batch.
     ///
     /// # Errors
-    /// As [`commit_with`](Self::commit_with).
+    /// Returns the same errors as [`commit_with`](Self::commit_with).
     pub async fn commit_with_async(self, mut output: AtomicBatch) -> Result<(), AtomicBatchError> {
         let committed = match self.submit(&mut output) {
             Ok(outcome) => outcome.until().await,
@@ -71,7 +76,8 @@ impl Batch<'_> {
         committed.map_err(|error| self.refused(output, error))
     }
 
-    /// Hands both to the coordinator. What was read needs no sync: a cluster shows only what most nodes have.
+    /// Sends the offsets and the output to the coordinator. The consumed records need no fsync first, because a cluster
+    /// exposes only records that a quorum has.
     fn submit(&self, output: &mut AtomicBatch) -> Result<Arc<Outcome>> {
         let (committer, done) = self.consumer.committer()?;
         let (Part::Away(away), Some(registry)) = (&*committer.member, &self.consumer.registry) else {
@@ -80,14 +86,15 @@ impl Batch<'_> {
         committer.permit.check()?;
         if done.len() > ATOMIC_COMMITS_MAX {
             let what =
-                format!("an atomic batch commits {ATOMIC_COMMITS_MAX} partitions at most; lower max.poll.records");
+                format!("an atomic batch can commit at most {ATOMIC_COMMITS_MAX} partitions; lower max.poll.records");
             return Err(Error::InvalidRecord { what });
         }
         let parcels = output.parcels_for(registry.home())?;
         away.send_commit(Errand::CommitWith(commits(&Vec::from_iter(&done)), parcels))
     }
 
-    /// To lend again does no harm where it was committed after all: this member commits nothing more then (A-4).
+    /// Rewinds the consumer and builds the error. Rewinding is safe even if the commit did succeed, because this member
+    /// then cannot commit anything more (ATOMIC-4).
     fn refused(self, mut output: AtomicBatch, error: Error) -> AtomicBatchError {
         self.consumer.fetcher.lend_again();
         output.refused(error)

@@ -1,4 +1,4 @@
-//! What a poll lends: records that borrow from the log, and the right to commit them.
+//! The result of a poll: records that borrow from the log, and the methods that commit them.
 
 use std::fmt;
 use std::ops::Deref;
@@ -8,11 +8,12 @@ use crate::common::error::{Damage, Result};
 use crate::common::record::RecordView;
 use crate::common::types::{PartitionId, TopicName};
 
-/// Records on loan from the log.
+/// The records returned by one poll, borrowed from the log.
 ///
-/// [`commit`](Self::commit) it when the work is done; dropping it commits nothing. Iterating copies nothing and
-/// cannot fail: every batch was checked when it was polled.
-#[must_use = "what is not looked at was polled in vain"]
+/// Call [`commit`](Self::commit) after processing them. Dropping the batch commits nothing and does not rewind the
+/// consumer: the next poll returns the records that follow. Iteration is zero-copy and cannot fail, because the poll
+/// has already validated the data.
+#[must_use = "the consumer has advanced past these records; the next poll will not return them"]
 pub struct Batch<'a> {
     pub(super) consumer: &'a mut Consumer,
 }
@@ -22,44 +23,52 @@ impl<'a> Batch<'a> {
         Self { consumer }
     }
 
-    /// How many records there are. 0 only where damage was passed over and nothing followed yet.
+    /// Returns the number of records. This is 0 only if the poll skipped corrupt data and found no records after it.
     pub fn len(&self) -> usize {
         self.consumer.fetcher.len()
     }
 
-    /// Whether there is none; see [`len`](Self::len).
+    /// Returns `true` if the batch has no records; see [`len`](Self::len).
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The records, partition by partition and in order within each.
+    /// Returns an iterator over the records, grouped by partition and in offset order within each partition.
     pub fn iter(&self) -> Records<'_> {
         Records { consumer: self.consumer, next: 0 }
     }
 
-    /// Damage that was passed over on the way here, because the broker was opened with
-    /// [`OnDamage::Skip`](crate::OnDamage::Skip) or `Quarantine`: which offsets of which file are lost, exactly.
+    /// Returns the corrupt ranges that this poll skipped, each with its file and the exact offsets lost.
+    ///
+    /// A poll skips corruption only if the broker was opened with [`OnCorruption::Skip`](crate::OnCorruption::Skip) or
+    /// `Quarantine`.
     pub fn skipped(&self) -> &[Damage] {
         self.consumer.fetcher.skipped()
     }
 
-    /// Tells the group that these records, and all before them in their partitions, are done with, and waits until
-    /// that is as safe as the consumer's `commit_acks` say. The records themselves are made as safe first.
+    /// Commits the offsets after this batch, marking its records and all earlier records of their partitions as
+    /// processed.
+    ///
+    /// Blocks until the commit is as durable as [`commit_acks`](crate::ConsumerBuilder::commit_acks) requires. The
+    /// records themselves are made durable first.
     ///
     /// # Errors
-    /// [`Error::NoGroup`](crate::Error::NoGroup) for a consumer without one.
-    /// [`Error::Evicted`](crate::Error::Evicted) if the consumer is no longer a member; nothing was committed.
-    /// [`Error::Revoked`](crate::Error::Revoked) for a partition that is another's by now; the others were committed.
-    /// Otherwise why it could not be noted: the group is then where it was, or, if only the sync failed, may be.
+    /// - [`Error::NoGroup`](crate::Error::NoGroup) if the consumer has no group.
+    /// - [`Error::Evicted`](crate::Error::Evicted) if the consumer is no longer a member. Nothing was committed.
+    /// - [`Error::Revoked`](crate::Error::Revoked) if a partition now belongs to another member. The other partitions
+    ///   were committed.
+    /// - Any error from storing the commit. The committed offsets are then unchanged, unless only the fsync failed, in
+    ///   which case the commit may have taken effect.
     pub fn commit(self) -> Result<()> {
         let (committer, done) = self.consumer.committer()?;
         committer.commit(&done)
     }
 
-    /// As [`commit`](Self::commit), for tasks. Cancelling it may leave the commit noted or not.
+    /// Commits the batch asynchronously; see [`commit`](Self::commit). If the future is cancelled, the commit may or
+    /// may not take effect.
     ///
     /// # Errors
-    /// As [`commit`](Self::commit).
+    /// Returns the same errors as [`commit`](Self::commit).
     pub async fn commit_async(self) -> Result<()> {
         let (committer, done) = self.consumer.committer()?;
         committer.commit_async(&done).await
@@ -81,7 +90,7 @@ impl fmt::Debug for Batch<'_> {
     }
 }
 
-/// A record, and the topic and partition it came from.
+/// A consumed record with its topic and partition. Dereferences to [`RecordView`].
 #[derive(Clone, Copy, Debug)]
 pub struct ConsumerRecord<'a> {
     record: RecordView<'a>,
@@ -94,12 +103,12 @@ impl<'a> ConsumerRecord<'a> {
         Self { record, topic, partition }
     }
 
-    /// The topic.
+    /// Returns the name of the record's topic.
     pub fn topic(&self) -> &'a TopicName {
         self.topic
     }
 
-    /// The partition.
+    /// Returns the record's partition.
     pub fn partition(&self) -> PartitionId {
         self.partition
     }
@@ -113,7 +122,7 @@ impl<'a> Deref for ConsumerRecord<'a> {
     }
 }
 
-/// The records of a [`Batch`].
+/// An iterator over the records of a [`Batch`].
 #[derive(Clone)]
 pub struct Records<'a> {
     consumer: &'a Consumer,

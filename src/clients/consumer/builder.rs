@@ -1,4 +1,4 @@
-//! Setting up a consumer.
+//! Consumer configuration, and the `Broker` and `Topic` methods that create consumers.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -17,7 +17,7 @@ use crate::common::error::{Error, Result};
 use crate::common::types::{TopicId, TopicName};
 use crate::log::isolation::IsolationLevel;
 
-/// Sets up a [`Consumer`].
+/// A builder for a [`Consumer`].
 #[derive(Clone)]
 #[must_use = "a builder does nothing until `build`"]
 pub struct ConsumerBuilder {
@@ -31,7 +31,7 @@ pub struct ConsumerBuilder {
     pub(crate) limits: Limits,
 }
 
-/// How a consumer takes part in its group.
+/// A consumer's group membership settings.
 #[derive(Clone, Debug)]
 pub(crate) struct GroupSpec {
     pub(crate) name: String,
@@ -43,7 +43,7 @@ pub(crate) struct GroupSpec {
 }
 
 impl GroupSpec {
-    /// What the group is told by a consumer of these topics.
+    /// Builds the join request for a consumer that subscribes to `topics`.
     pub(crate) fn join(&self, topics: BTreeSet<TopicId>) -> JoinSpec {
         let Self { name: _, instance, assignor, poll_timeout, session_timeout, rebalance_timeout } = self.clone();
         let rebalance_timeout = rebalance_timeout.unwrap_or(poll_timeout);
@@ -51,16 +51,17 @@ impl GroupSpec {
     }
 }
 
-/// Kafka's `max.poll.interval.ms`.
+/// Default of `max.poll.interval.ms`, as in Kafka.
 const POLL_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
-/// Kafka's `session.timeout.ms`.
+/// Default of `session.timeout.ms`, as in Kafka.
 const SESSION_TIMEOUT_DEFAULT: Duration = Duration::from_secs(45);
 
 impl Broker {
-    /// A consumer for a group, which goes on where the group has committed, and at `start` where it has not.
+    /// Returns a builder for a consumer in `group`. The consumer starts at the group's committed offsets, and at
+    /// `start` in partitions that have none.
     ///
-    /// The group's members share the partitions of its topics among them: each is read by one of them at a time. Who
-    /// joins, leaves, or does not poll for too long has the others take over, each from the committed offset.
+    /// The group assigns each partition of its topics to one member at a time. It rebalances when a member joins,
+    /// leaves or stops polling, and each new owner continues from the committed offset.
     #[doc(alias = "group.id")]
     pub fn consumer(&self, group: &str, start: Start) -> ConsumerBuilder {
         let group = GroupSpec {
@@ -74,15 +75,18 @@ impl Broker {
         ConsumerBuilder { group: Some(group), ..self.reader(start) }
     }
 
-    /// A consumer of several topics without a group: it begins at `start` and its positions are its owner's business.
-    /// See [`Topic::consumer`] for one topic.
+    /// Returns a builder for a consumer without a group, which can read several topics. The consumer begins at `start`
+    /// and cannot commit, so the application must store positions itself if it needs them.
+    ///
+    /// See [`Topic::consumer`] to read a single topic.
     pub fn reader(&self, start: Start) -> ConsumerBuilder {
         ConsumerBuilder { broker: Some(self.clone()), ..ConsumerBuilder::new(self.caller(), start) }
     }
 }
 
 impl Topic {
-    /// A consumer of this topic without a group: it begins at `start` and its positions are its owner's business.
+    /// Returns a builder for a consumer of this topic without a group. The consumer begins at `start` and cannot
+    /// commit, so the application must store positions itself if it needs them.
     ///
     /// ```
     /// use headwater::{Broker, Record, Start};
@@ -91,7 +95,7 @@ impl Topic {
     /// let ticks = Broker::in_memory()?.topic("ticks").open_or_create()?;
     /// ticks.producer()?.send(Record::new(b"101.5"))?;
     /// let mut reader = ticks.consumer(Start::Offset(0)).build()?;
-    /// let batch = reader.poll(Duration::ZERO)?.expect("one record is there");
+    /// let batch = reader.poll(Duration::ZERO)?.expect("one record was sent");
     /// assert_eq!(batch.len(), 1);
     /// assert_eq!(batch.commit().unwrap_err().kind(), "no_group");
     /// # Ok(())
@@ -118,24 +122,25 @@ impl ConsumerBuilder {
         }
     }
 
-    /// Adds topics by name. They must exist, unless the broker
-    /// [makes topics on demand](crate::BrokerBuilder::create_topics_on_demand).
+    /// Subscribes to topics by name. The topics must exist, unless the broker [creates topics on
+    /// demand](crate::BrokerBuilder::create_topics_on_demand).
     pub fn topics<I: IntoIterator<Item: Into<String>>>(mut self, names: I) -> Self {
         self.subscription.named.extend(names.into_iter().map(|name| Named::Name(name.into())));
         self
     }
 
-    /// Adds the topics whose names fit a pattern, those too that come later: `*` stands for any characters, `?` for
-    /// one, as in a shell. The broker's own topics never fit. One that cannot be opened keeps the consumer from no other:
-    /// it is tried again every 10 s, and [`Event::Unopened`](crate::Event::Unopened) and
-    /// [`Consumer::unopened`] say so.
+    /// Subscribes to all topics whose names match a glob pattern, including topics created later.
+    ///
+    /// `*` matches any sequence of characters and `?` matches one character. Internal topics never match. If a matching
+    /// topic cannot be opened, the consumer keeps reading the others and retries every 10 s;
+    /// [`Event::Unopened`](crate::Event::Unopened) and [`Consumer::unavailable_topics`] report the error.
     ///
     /// ```
     /// use headwater::{Broker, Record, Start};
     /// use std::time::Duration;
     /// # fn main() -> headwater::Result<()> {
     /// let broker = Broker::in_memory()?;
-    /// let mut reader = broker.reader(Start::Earliest).topics_like("orders.*").build()?;
+    /// let mut reader = broker.reader(Start::Earliest).topics_matching("orders.*").build()?;
     /// assert!(reader.positions().is_empty());
     ///
     /// broker.topic("orders.eu").create()?.producer()?.send(Record::new(b"paid"))?;
@@ -150,14 +155,16 @@ impl ConsumerBuilder {
         self.topics_where(move |name| fits(&pattern, name.as_str()))
     }
 
-    /// Adds the topics that a rule says, those too that come later, as [`topics_like`](Self::topics_like) does. The rule is asked when topics have come or gone,
-    /// by whoever polls; the broker's own topics are not put to it.
+    /// Subscribes to all topics for which `rule` returns `true`, including topics created later.
+    ///
+    /// The predicate runs on the polling thread whenever topics have been created or deleted. It is never called for
+    /// internal topics. Topics that cannot be opened are handled as in [`topics_matching`](Self::topics_matching).
     pub fn topics_where(mut self, rule: impl Fn(&TopicName) -> bool + Send + Sync + 'static) -> Self {
         self.subscription.rules.push(Arc::new(rule));
         self
     }
 
-    /// How far it may read. Default: [`Visibility::Committed`].
+    /// Sets how durable a record must be before the consumer can read it. Default: [`Visibility::APPENDED`].
     pub fn visibility(mut self, visibility: Visibility) -> Self {
         self.visibility = visibility;
         self
@@ -165,7 +172,7 @@ impl ConsumerBuilder {
 
     /// Sets which records of Kafka clients' transactions the consumer reads. Default:
     /// [`IsolationLevel::ReadUncommitted`], as in Kafka's Java client. Typed consumers and
-    /// [`for_each_key`](Consumer::for_each_key) read at the level of the consumer that they are made from.
+    /// [`for_each_key`](Consumer::for_each_key) use the level of the underlying consumer.
     ///
     /// With [`IsolationLevel::ReadCommitted`] a poll skips aborted records, and waits at the first record of an open
     /// transaction until that ends or times out. [`Start::Latest`] is then the last stable offset. See
@@ -189,60 +196,67 @@ impl ConsumerBuilder {
         self
     }
 
-    /// When a commit counts as done. Default: [`Acks::Synced`]. With [`Acks::Appended`] a power cut may take a commit
-    /// back, and records are lent again. The records themselves are on the disk before either: a commit that outlived
-    /// them would have the group pass over those that are given their offsets later.
+    /// Sets how durable an offset commit must be before the commit call returns. Default: [`Acks::Synced`].
+    ///
+    /// With [`Acks::Appended`], a power failure can lose a commit, and the records are then delivered again after the
+    /// restart. With any setting, the consumed records are fsynced before the commit is written. Otherwise a commit
+    /// could survive a crash that lost those records, and the group would skip the new records that reuse their
+    /// offsets.
     pub fn commit_acks(mut self, acks: Acks) -> Self {
         self.commit_acks = acks;
         self
     }
 
-    /// The most records of one poll. At least 1; default 500.
+    /// Sets the maximum number of records that one poll returns. Must be at least 1. Default: 500.
     #[doc(alias = "max.poll.records")]
     pub fn max_poll_records(mut self, records: usize) -> Self {
         self.limits.records = records;
         self
     }
 
-    /// About the most bytes of one poll: no batch is begun beyond it. At least 1; default 1 MiB.
+    /// Sets a soft limit on the bytes that one poll returns. A poll stops adding record batches once it reaches the
+    /// limit, so the last batch can exceed it. Must be at least 1. Default: 1 MiB.
     #[doc(alias = "fetch.max.bytes")]
     pub fn max_poll_bytes(mut self, bytes: usize) -> Self {
         self.limits.bytes = bytes;
         self
     }
 
-    /// How partitions are shared out in the group. All its members say the same. Default:
-    /// [`Assignor::CooperativeSticky`]. Nothing without a group.
+    /// Sets the group's partition assignment strategy. All members must use the same strategy. Default:
+    /// [`Assignor::CooperativeSticky`]. Has no effect without a group.
     #[doc(alias = "partition.assignment.strategy")]
     pub fn assignor(self, assignor: Assignor) -> Self {
         self.with_group(|group| group.assignor = assignor)
     }
 
-    /// A name of its own in the group: who comes back under it within the
-    /// [`session_timeout`](Self::session_timeout) has the same partitions, and nobody else gets them meanwhile. One
-    /// that comes while another has the name takes its place; the other is told [`Error::Evicted`]. Nothing without a
-    /// group.
+    /// Makes the consumer a static member of its group, identified by `name`.
+    ///
+    /// When a static member leaves, the group reserves its partitions for the
+    /// [`session_timeout`](Self::session_timeout). A consumer that joins with the same name within that time gets them
+    /// back. If the name is still in use, the new consumer replaces the old one, which gets [`Error::Evicted`]. Has no
+    /// effect without a group.
     #[doc(alias = "group.instance.id")]
     pub fn instance(self, name: &str) -> Self {
         self.with_group(|group| group.instance = Some(name.into()))
     }
 
-    /// How long the consumer may go without polling before the group takes it for dead and gives its partitions to
-    /// others. Waiting in a poll counts as polling. At least 1 ms; default 5 minutes. Nothing without a group.
+    /// Sets how long the consumer may go without polling before the group evicts it and reassigns its partitions. Time
+    /// spent blocked in a poll counts as polling. Must be at least 1 ms. Default: 5 minutes. Has no effect without a
+    /// group.
     #[doc(alias = "max.poll.interval.ms")]
     pub fn poll_timeout(self, timeout: Duration) -> Self {
         self.with_group(|group| group.poll_timeout = timeout)
     }
 
-    /// How long the group keeps the partitions of a member with a name ([`instance`](Self::instance)) that has left.
-    /// Default: 45 s. Nothing without a group.
+    /// Sets how long the group reserves the partitions of a [static member](Self::group_instance_id) that has left.
+    /// Default: 45 s. Has no effect without a group.
     #[doc(alias = "session.timeout.ms")]
     pub fn session_timeout(self, timeout: Duration) -> Self {
         self.with_group(|group| group.session_timeout = timeout)
     }
 
-    /// How long the group waits for [`Revoked`](crate::Revoked) partitions to be given up before it evicts who has
-    /// them. Default: the poll timeout. Nothing without a group.
+    /// Sets how long the group waits for this consumer to release [`Revoked`](crate::Revoked) partitions before
+    /// evicting it. Default: the [`max_poll_interval`](Self::max_poll_interval). Has no effect without a group.
     #[doc(alias = "rebalance.timeout.ms")]
     pub fn rebalance_timeout(self, timeout: Duration) -> Self {
         self.with_group(|group| group.rebalance_timeout = Some(timeout))
@@ -255,27 +269,30 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Makes the consumer. One with a group is a member from here on.
+    /// Creates the consumer. If it has a group, it joins the group now.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::Denied`], [`Error::InconsistentGroup`] if the group's members share it out
-    /// otherwise, [`Error::InvalidConfig`] for limits of nothing or no topic, [`Error::OffsetOutOfRange`] for a start
-    /// that no log has, [`Error::Closed`], and why a topic that was named cannot be opened.
-    /// [`Error::NoCluster`] for [`Acks::Replicated`] without one.
+    /// - [`Error::UnknownTopic`] if a named topic does not exist, or the underlying error if one cannot be opened.
+    /// - [`Error::Denied`] if the caller may not read a named topic or the group.
+    /// - [`Error::InconsistentGroup`] if the group's members use a different assignor.
+    /// - [`Error::InvalidConfig`] if a limit is zero or no topic was given.
+    /// - [`Error::OffsetOutOfRange`] if the start offset is outside a partition's log.
+    /// - [`Error::NoCluster`] if [`Acks::Replicated`] is used on a standalone broker.
+    /// - [`Error::Closed`] if the broker is closed.
     pub fn build(self) -> Result<Consumer> {
         let refuse =
             |setting, limit: &str| Err(Error::InvalidConfig { setting, value: "0".into(), limit: limit.into() });
         if self.limits.records == 0 {
-            return refuse("max.poll.records", "at least 1 is allowed");
+            return refuse("max.poll.records", "it must be at least 1");
         }
         if self.limits.bytes == 0 {
-            return refuse("fetch.max.bytes", "at least 1 is allowed");
+            return refuse("fetch.max.bytes", "it must be at least 1");
         }
         if self.subscription.is_empty() {
-            return refuse("number of topics", "a consumer reads at least 1");
+            return refuse("number of topics", "a consumer needs at least 1 topic; call `topics` or `topics_matching`");
         }
         if self.group.as_ref().is_some_and(|group| group.poll_timeout < Duration::from_millis(1)) {
-            return refuse("max.poll.interval.ms", "at least 1 is allowed");
+            return refuse("max.poll.interval.ms", "it must be at least 1");
         }
         if let Some(broker) = &self.broker {
             broker.registry().home().check_acks(self.commit_acks)?;

@@ -1,4 +1,4 @@
-//! Telling the group how far it has come: what was read is made safe first, then the offset.
+//! Offset commits. The consumed records are made durable first, and then the offset is stored.
 
 use std::sync::Arc;
 
@@ -12,39 +12,41 @@ use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicId};
 use crate::log::until_durable::until_durable;
 
-/// How far a group has come in a partition, to be committed.
+/// An offset to commit for one partition.
 #[derive(Clone, Debug)]
 pub(crate) struct Done {
     pub(crate) topic: TopicId,
     pub(crate) partition: Arc<Partition>,
-    /// The next offset that is not done with.
+    /// The offset of the first unprocessed record.
     pub(crate) offset: Offset,
 }
 
 impl Done {
-    /// The partition, by identity.
+    /// Returns the topic ID and partition number.
     pub(crate) fn place(&self) -> TopicIdPartition {
         (self.topic, self.partition.name().partition)
     }
 }
 
-/// Commits for one member of a group.
+/// A handle that commits offsets for one group member.
 #[derive(Clone, Debug)]
 pub(crate) struct Committer {
     pub(crate) member: Arc<Part>,
     pub(crate) acks: Acks,
-    /// To read for the group.
+    /// Cached authorization to consume in the group.
     pub(crate) permit: Permit,
 }
 
 impl Committer {
-    /// Commits, and waits until that is as safe as was asked for. The records themselves are on the disk before: a
-    /// commit that outlived them would have the group pass over those that are given their offsets later.
+    /// Commits the offsets and blocks until the commit is as durable as `acks` requires.
+    ///
+    /// The consumed records are fsynced first. Otherwise a commit could survive a crash that lost those records, and
+    /// the group would skip the new records that reuse their offsets.
     ///
     /// # Errors
-    /// [`Error::Denied`], [`Error::Evicted`], or [`Error::Revoked`] for a partition that is another's by now; the others
-    /// are committed. Otherwise why it could not be noted: the group is then where it was, or, if only the sync failed,
-    /// may be.
+    /// Returns [`Error::Denied`], [`Error::Evicted`], or [`Error::Revoked`] if a partition now belongs to another
+    /// member (the other partitions are committed). After a storage error the committed offsets are unchanged, unless
+    /// only the fsync failed, in which case the commit may have taken effect.
     pub(crate) fn commit(&self, done: &[Done]) -> Result<()> {
         let mut there = Vec::with_capacity(done.len());
         for done in done {
@@ -56,7 +58,7 @@ impl Committer {
         self.member.commit(&commits(&there), self.acks)
     }
 
-    /// As [`commit`](Self::commit), for tasks.
+    /// Commits the offsets asynchronously; see [`commit`](Self::commit).
     pub(crate) async fn commit_async(&self, done: &[Done]) -> Result<()> {
         let mut there = Vec::with_capacity(done.len());
         for done in done {
@@ -75,7 +77,8 @@ pub(super) fn commits(done: &[&Done]) -> Vec<Commit> {
     done.iter().map(commit).collect()
 }
 
-/// Whether there is still something to commit: nobody goes on in a topic that was deleted, and others are not to wait.
+/// Maps the result of an fsync to whether the topic still exists. A deleted topic needs no commit and must not fail the
+/// commit of other topics.
 fn is_there(synced: Result<()>) -> Result<bool> {
     match synced {
         Err(Error::TopicDeleted { .. }) => Ok(false),

@@ -1,4 +1,4 @@
-//! What a consumer is told: records, partitions that come and go, and topics that cannot be opened.
+//! Consumer events: records, assignment changes, and topics that cannot be opened.
 
 use std::fmt;
 
@@ -7,36 +7,36 @@ use crate::clients::consumer::commit::{Committer, Done};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicName, TopicPartition};
 
-/// What [`Consumer::poll_event`](crate::Consumer::poll_event) tells.
+/// An event returned by [`Consumer::poll_event`](crate::Consumer::poll_event).
 #[derive(Debug)]
 #[non_exhaustive]
-#[must_use = "what is not looked at was polled in vain"]
+#[must_use = "an event is returned only once and may contain records"]
 pub enum Event<'a> {
-    /// Records, on loan from the log.
+    /// A batch of records, borrowed from the log.
     Records(Batch<'a>),
-    /// Partitions that are read from now on, each with the next offset that will be lent.
+    /// Newly assigned partitions, each with the offset at which reading starts.
     Assigned(Vec<(TopicPartition, Offset)>),
-    /// Partitions that are to be given up. They are still this consumer's, and read no more; another member gets them
-    /// when this is dropped.
+    /// Partitions that the group wants back. The consumer has stopped reading them, but owns them until the [`Revoked`]
+    /// value is dropped.
     Revoked(Revoked),
-    /// Partitions that are another's already, or gone: the consumer had not polled for too long and was evicted, or the
-    /// topic was deleted. What was not committed is read again by others.
+    /// Partitions that the consumer no longer owns, because it was evicted from the group or their topic was deleted.
+    /// It is too late to commit. After an eviction, the next owner receives the uncommitted records again.
     Lost(Vec<TopicPartition>),
-    /// A topic that fits a [pattern](crate::ConsumerBuilder::topics_like) or rule, and cannot be opened. It is told
-    /// once, and tried again every 10 s; the others are read meanwhile.
+    /// A topic that matches a [pattern](crate::ConsumerBuilder::topics_matching) or predicate but cannot be opened. The
+    /// event is reported once. The consumer keeps reading its other topics and retries this one every 10 s.
     Unopened {
-        /// The topic.
+        /// The name of the unavailable topic.
         topic: TopicName,
-        /// Why.
+        /// The error from opening the topic.
         error: Error,
     },
 }
 
-/// Partitions on their way to another member of the group.
+/// Partitions that are being reassigned to another member of the group. Dropping this value releases them.
 ///
-/// It may be taken along to whoever still works on records of these partitions, while the consumer goes on polling the
-/// others. The handover waits for it to be dropped, for at most the group's
-/// [`rebalance_timeout`](crate::ConsumerBuilder::rebalance_timeout); after that the consumer is evicted.
+/// You can move it to a thread or task that is still processing records of these partitions, while the consumer keeps
+/// polling the others. The group waits up to the [`rebalance_timeout`](crate::ConsumerBuilder::rebalance_timeout) for
+/// the release, and then evicts the consumer.
 ///
 /// ```
 /// use headwater::{Broker, Event, Record, Start};
@@ -49,20 +49,20 @@ pub enum Event<'a> {
 /// }
 /// let join = || broker.consumer("billing", Start::Earliest).topics(["orders"]).build();
 /// let mut first = join()?;
-/// assert_eq!(first.poll(Duration::ZERO)?.expect("both records").len(), 2); // done, and not yet committed
+/// assert_eq!(first.poll(Duration::ZERO)?.expect("both records").len(), 2); // processed but not committed
 ///
 /// let mut second = join()?;
 /// while let Some(event) = first.poll_event(Duration::ZERO)? {
 ///     if let Event::Revoked(revoked) = event {
-///         revoked.commit_positions()?; // nothing that was done is done again
+///         revoked.commit_positions()?; // so the next owner does not repeat the work
 ///     }
 /// }
-/// assert!(second.poll(Duration::ZERO)?.is_none()); // it has the partition, and nothing is left to do there
+/// assert!(second.poll(Duration::ZERO)?.is_none()); // its new partition is fully consumed
 /// assert_eq!((first.positions().len(), second.positions().len()), (1, 1));
 /// # Ok(())
 /// # }
 /// ```
-#[must_use = "dropping it gives the partitions up"]
+#[must_use = "dropping this value releases the partitions without committing"]
 pub struct Revoked {
     committer: Committer,
     left: Vec<Done>,
@@ -73,41 +73,45 @@ impl Revoked {
         Self { committer, left }
     }
 
-    /// The partitions, each with the offset behind the last record that was lent.
+    /// Returns the revoked partitions, each with the offset after the last record that was polled.
     pub fn positions(&self) -> impl Iterator<Item = (&TopicPartition, Offset)> {
         self.left.iter().map(|left| (left.partition.name(), left.offset))
     }
 
-    /// Commits that everything that was lent from these partitions is done with, and gives them up.
+    /// Commits every record polled from these partitions as processed, then releases the partitions.
     ///
     /// # Errors
-    /// [`Error::Evicted`] if it came too late; otherwise as [`Batch::commit`](crate::Batch::commit).
+    /// Returns [`Error::Evicted`] if the consumer has been evicted, and the other errors of
+    /// [`Batch::commit`](crate::Batch::commit).
     pub fn commit_positions(self) -> Result<()> {
         self.committer.commit(&self.left)
     }
 
-    /// As [`commit_positions`](Self::commit_positions), for tasks. Cancelling it may leave the commit noted or not, and
-    /// gives the partitions up.
+    /// Commits and releases the partitions asynchronously; see [`commit_positions`](Self::commit_positions). If the
+    /// future is cancelled, the partitions are released and the commit may or may not take effect.
     ///
     /// # Errors
-    /// As [`commit_positions`](Self::commit_positions).
+    /// Returns the same errors as [`commit_positions`](Self::commit_positions).
     pub async fn commit_positions_async(self) -> Result<()> {
         self.committer.commit_async(&self.left).await
     }
 
-    /// Commits how far one of the partitions is done with.
+    /// Commits `offset` for one of the revoked partitions, without releasing it.
     ///
     /// # Errors
-    /// [`Error::NotAssigned`] for a partition that is not in here, [`Error::CommitAhead`] for an offset behind what
-    /// was lent, [`Error::Evicted`] if it came too late; otherwise as [`Batch::commit`](crate::Batch::commit).
+    /// - [`Error::NotAssigned`] if the partition is not one of the revoked partitions.
+    /// - [`Error::CommitAhead`] if `offset` is greater than the partition's position.
+    /// - [`Error::Evicted`] if the consumer has been evicted.
+    /// - The other errors of [`Batch::commit`](crate::Batch::commit).
     pub fn commit(&self, partition: &TopicPartition, offset: Offset) -> Result<()> {
         self.committer.commit(&[self.done(partition, offset)?])
     }
 
-    /// As [`commit`](Self::commit), for tasks. Cancelling it may leave the commit noted or not.
+    /// Commits `offset` for one partition asynchronously; see [`commit`](Self::commit). If the future is cancelled, the
+    /// commit may or may not take effect.
     ///
     /// # Errors
-    /// As [`commit`](Self::commit).
+    /// Returns the same errors as [`commit`](Self::commit).
     pub async fn commit_async(&self, partition: &TopicPartition, offset: Offset) -> Result<()> {
         self.committer.commit_async(&[self.done(partition, offset)?]).await
     }

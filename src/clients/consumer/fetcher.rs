@@ -1,4 +1,4 @@
-//! From positions to records: which batches are next, and where in them the records lie.
+//! The fetcher: reads record batches at a consumer's positions and indexes the records in them.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -21,56 +21,57 @@ use crate::log::isolation::index::{Counted, LAG_SCAN_BYTES};
 use crate::log::{Cursor, Fetched};
 use crate::platform::time::Deadline;
 
-/// How much one poll lends.
+/// The maximum number of records and bytes that one poll returns.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     pub(crate) records: usize,
     pub(crate) bytes: usize,
 }
 
-/// The partitions of one consumer, and what was fetched last.
+/// One consumer's assigned partitions, and the result of its last fetch.
 pub(crate) struct Fetcher {
     assigned: Vec<Assigned>,
     visibility: Visibility,
     limits: Limits,
     isolation_level: IsolationLevel,
-    /// Held from the start by a `read_committed` consumer, for the partitions that it gets later too.
+    /// The transaction coordinator of a `read_committed` consumer. It is held from the start, so that partitions
+    /// assigned later can use it too.
     coordinator: Option<Arc<dyn TransactionCoordinator>>,
-    /// The partition whose turn it is.
+    /// Index in `assigned` of the next partition to read (round-robin).
     turn: usize,
     batches: Vec<Lent>,
     entries: Vec<Entry>,
     skipped: Vec<Damage>,
-    /// The partitions whose positions the last fetch has moved, by place in `assigned`.
+    /// Indexes in `assigned` of the partitions whose positions the last fetch advanced.
     touched: BTreeSet<usize>,
 }
 
-/// A partition and the place in it.
+/// An assigned partition and the consumer's read state in it.
 struct Assigned {
     topic: Topic,
     meter: Meter,
     partition: Arc<Partition>,
     cursor: Cursor,
-    /// `None` for `read_uncommitted`.
+    /// Filter for aborted and open transactions. `None` for `read_uncommitted`.
     filter: Option<Box<ReadCommittedFilter>>,
-    /// The next offset to be lent.
+    /// The offset of the next record to return.
     position: Offset,
-    /// A batch that was fetched and is not yet lent to its end.
+    /// A fetched batch whose remaining records did not fit in the previous poll.
     rest: Option<Fetched>,
-    /// Left out for now.
     is_paused: bool,
-    /// Bytes read that the partition has not heard of.
+    /// Bytes read that have not been added to the partition's metrics yet.
     read: usize,
 }
 
-/// A batch of which records are lent.
+/// A record batch that the current poll result borrows from.
 struct Lent {
     fetched: Fetched,
-    /// Its place in `assigned`.
+    /// Index of the batch's partition in `assigned`.
     from: usize,
 }
 
-/// Where a record lies in its batch: numbers, so that it can be kept beside the batch that it borrows from.
+/// The location of a record in its batch. It holds byte ranges instead of references, so that the fetcher can store it
+/// next to the batch.
 #[derive(Clone, Copy)]
 struct Entry {
     offset: Offset,
@@ -82,7 +83,7 @@ struct Entry {
     headers: Place,
 }
 
-/// A record that is held beyond what is lent: its segment stays mapped for as long.
+/// A record that outlives its poll. It keeps its segment memory-mapped until it is dropped.
 pub(crate) struct Held {
     fetched: Fetched,
     entry: Entry,
@@ -95,7 +96,7 @@ impl Held {
 }
 
 impl Entry {
-    /// The record in the bytes of its batch.
+    /// Returns a view of the record, given the bytes of its batch.
     fn view(self, whole: &[u8]) -> RecordView<'_> {
         RecordView {
             offset: self.offset,
@@ -107,20 +108,20 @@ impl Entry {
     }
 }
 
-/// A slice of a batch.
+/// A byte range within a batch.
 #[derive(Clone, Copy)]
 struct Place {
     start: u32,
     len: u32,
 }
 
-/// The slice that is not there: a null key or value.
+/// The range that represents a null key or value.
 const NULL: Place = Place { start: u32::MAX, len: 0 };
 
 impl Place {
     fn of(part: Option<&[u8]>, whole: &[u8]) -> Self {
         let Some(part) = part else { return NULL };
-        // Both are addresses within one batch, which is at most 1 GiB.
+        // Both addresses are within one batch, which is at most 1 GiB, so the difference fits in a `u32`.
         let start = part.as_ptr().addr().saturating_sub(whole.as_ptr().addr()) as u32;
         Self { start, len: part.len() as u32 }
     }
@@ -132,7 +133,7 @@ impl Place {
 }
 
 impl Assigned {
-    /// Whether it is to be read now: nobody has paused it, and no quota holds it back.
+    /// Returns whether the partition can be read now, that is, it is neither paused nor throttled.
     fn is_due(&mut self) -> Result<bool> {
         self.topic.check_open()?;
         Ok(!self.is_paused && self.meter.left()?.is_zero())
@@ -147,12 +148,14 @@ impl Assigned {
         }
     }
 
-    /// Returns `None` unless an open transaction holds the reader back, and then whether it may have ended.
+    /// Returns `None` if no open transaction blocks the reader. Otherwise returns whether that transaction may have
+    /// ended.
     fn blocked_has_news(&self) -> Option<bool> {
         self.filter.as_ref()?.blocked_has_news(self.partition.log(), &self.cursor)
     }
 
-    /// Moves on if retention deleted nothing but markers and aborted records at the position. Returns whether it did.
+    /// Advances the position past records that retention deleted, if they were only transaction markers and aborted
+    /// records. Returns whether the position moved.
     #[cold]
     fn pass_released(&mut self) -> bool {
         let next = self.partition.transactions().skip_released(self.position);
@@ -164,7 +167,8 @@ impl Assigned {
         has_moved
     }
 
-    /// Counts what was read: once for all batches of a poll, since others count there too.
+    /// Adds the bytes read to the partition's metrics. Called once per poll, because other consumers contend for the
+    /// counter.
     fn tell_read(&mut self) {
         if self.read > 0 {
             self.partition.count_read(std::mem::take(&mut self.read));
@@ -188,12 +192,13 @@ impl Fetcher {
         }
     }
 
-    /// Makes it a `read_committed` fetcher. Call this before any partition is assigned.
+    /// Switches the fetcher to `read_committed`. Must be called before any partition is assigned.
     pub(crate) fn read_committed(&mut self, coordinator: Option<Arc<dyn TransactionCoordinator>>) {
         (self.isolation_level, self.coordinator) = (IsolationLevel::ReadCommitted, coordinator);
     }
 
-    /// Returns the offset that `start` is now. For `read_committed` the end and times stop at the last stable offset.
+    /// Resolves `start` to an offset. For `read_committed`, `Latest` and timestamps are capped at the last stable
+    /// offset.
     pub(crate) fn offset_of(&self, partition: &Partition, start: Start) -> Result<Offset> {
         let log = partition.log();
         let offset = log.offset_of(start, self.visibility)?;
@@ -205,7 +210,7 @@ impl Fetcher {
         }
     }
 
-    /// Adds a partition, to be read from `position` on. Whether the log has it shows at the next fetch.
+    /// Adds a partition to read from `position`. The next fetch checks that the position is in range.
     pub(crate) fn assign(&mut self, topic: &Topic, partition: PartitionId, position: Offset) -> Result<()> {
         let partition = Arc::clone(topic.partition(partition)?);
         let cursor = Cursor::new(Arc::clone(partition.log()), position);
@@ -218,19 +223,20 @@ impl Fetcher {
         Ok(())
     }
 
-    /// The same for a position that a group has come to, perhaps on a host that is further than this one.
+    /// Adds a partition to read from a group's stored position. That position may come from a node whose log is ahead
+    /// of this node's.
     pub(crate) fn resume(&mut self, topic: &Topic, partition: PartitionId, position: Offset) -> Result<()> {
         self.assign(topic, partition, position)?;
-        self.assigned.last_mut().expect("it was just assigned").cursor.resume();
+        self.assigned.last_mut().expect("the partition was just assigned").cursor.resume();
         Ok(())
     }
 
-    /// Reads partitions no more; says how far each of them was lent. Nothing may be on loan: see
-    /// [`take_back`](Self::take_back).
+    /// Removes the partitions selected by `is_theirs` and returns their positions. The last fetch must have been
+    /// released with [`release_fetched`](Self::release_fetched).
     pub(crate) fn unassign(&mut self, is_theirs: impl Fn(TopicId, PartitionId) -> bool) -> Vec<Done> {
         debug_assert!(
             self.batches.is_empty(),
-            "partitions are taken away while {} batches are lent",
+            "partitions unassigned while {} fetched batches are still held",
             self.batches.len()
         );
         let place = |assigned: &Assigned| (assigned.topic.id(), assigned.partition.name().partition);
@@ -248,7 +254,7 @@ impl Fetcher {
         Vec::into_iter(gone).map(left).collect()
     }
 
-    /// Ends the loan of what was fetched last.
+    /// Releases the batches of the last fetch.
     pub(crate) fn take_back(&mut self) {
         self.batches.clear();
         self.entries.clear();
@@ -260,12 +266,12 @@ impl Fetcher {
         self.visibility
     }
 
-    /// The partitions whose news are to be waited for.
+    /// Returns the assigned partitions, so that the consumer can wait for their notifications.
     pub(crate) fn news(&self) -> Vec<Arc<Partition>> {
         self.assigned.iter().map(|assigned| Arc::clone(&assigned.partition)).collect()
     }
 
-    /// Whether a fetch would find something, or say that there never will be.
+    /// Returns whether a fetch may find records or report that a topic is closed.
     pub(crate) fn has_news(&self) -> bool {
         let has_next = |assigned: &Assigned| match assigned.partition.log() {
             _ if let Some(has_news) = assigned.blocked_has_news() => has_news,
@@ -279,24 +285,27 @@ impl Fetcher {
         })
     }
 
-    /// Has the limiter give news when that time is over: a task has no other way to wait for it.
+    /// Schedules a notification from `limiter` after `left`. An async task has no other timer for the end of a
+    /// throttle.
     pub(crate) fn wake_after(&self, left: Duration, limiter: &Arc<Limiter>) {
         let Some(home) = self.assigned.first().map(|assigned| assigned.topic.home()) else { return };
         let limiter: Weak<Limiter> = Arc::downgrade(limiter);
         if home.fs.allows_threads() {
-            // Without a thread a task is woken by the next news.
+            // If the timer thread cannot start, the next notification wakes the task instead.
             let _ = home.lingerer.submit_at(Deadline::after(left), limiter);
         }
     }
 
-    /// Whom to listen to, and for how long at most, where a quota holds back what there is to read.
+    /// Returns the quota manager and remaining throttle time of the unpaused partition whose throttle ends first, or
+    /// `None` if no partition is throttled.
     pub(crate) fn throttled(&self) -> Option<(&Arc<Limiter>, Duration)> {
         let left = |assigned: &Assigned| assigned.meter.left_as_seen();
         let throttled = self.assigned.iter().filter(|assigned| !assigned.is_paused && !left(assigned).is_zero());
         throttled.map(|assigned| (assigned.meter.limiter(), left(assigned))).min_by_key(|(_, left)| *left)
     }
 
-    /// Fetches what is next into `batches` and `entries`, and moves the positions on. Whether there was anything.
+    /// Fetches the next records into `batches` and `entries`, and advances the positions. Returns whether it found
+    /// records or skipped corruption.
     pub(crate) fn fetch(&mut self) -> Result<bool> {
         self.take_back();
         let mut bytes = 0;
@@ -307,7 +316,8 @@ impl Fetcher {
             let fetched = is_due.and_then(|is_due| if is_due { self.fetch_from(at, &mut bytes) } else { Ok(()) });
             self.assigned[at].tell_read();
             if let Err(error) = fetched {
-                // What other partitions gave is lent first; this one says it again when it is alone in saying.
+                // Return the records of other partitions first. The next fetch starts at this partition and hits the
+                // error again.
                 if self.entries.is_empty() && self.skipped.is_empty() {
                     return Err(error);
                 }
@@ -321,7 +331,7 @@ impl Fetcher {
         Ok(!self.entries.is_empty() || !self.skipped.is_empty())
     }
 
-    /// As [`fetch`](Self::fetch), of at most so many records.
+    /// Fetches like [`fetch`](Self::fetch), but no more than `records` records.
     pub(crate) fn fetch_at_most(&mut self, records: usize) -> Result<bool> {
         let records_max = self.limits.records;
         self.limits.records = records_max.min(records);
@@ -358,7 +368,7 @@ impl Fetcher {
                             fetched
                         }
                         None => {
-                            // Behind what compaction has let go at the end of a segment, too.
+                            // Also skip offsets that compaction removed at the end of a segment.
                             assigned.position = assigned.position.max(assigned.cursor.position());
                             return Ok(());
                         }
@@ -370,14 +380,14 @@ impl Fetcher {
             match lend(assigned, &mut fetched, batch, room, &mut self.entries) {
                 Ok(()) => {}
                 Err(error) => {
-                    // The position has not moved: it is said again at the next poll.
+                    // The position has not moved, so the next poll reports the error again.
                     assigned.cursor.seek(assigned.position);
                     return Err(error);
                 }
             }
             self.touched.insert(at);
             if self.entries.len() == lent {
-                // Compaction has left its header only: it is nobody's share of a poll.
+                // Compaction left only the batch header, which does not count towards the poll's limits.
                 continue;
             }
             *bytes += fetched.len();
@@ -389,18 +399,18 @@ impl Fetcher {
         Ok(())
     }
 
-    /// How many records are lent.
+    /// Returns the number of records in the last fetch.
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// How many bytes the batches have that are lent.
+    /// Returns the total size of the batches in the last fetch.
     #[cfg(feature = "dashboard")]
     pub(crate) fn lent_bytes(&self) -> usize {
         self.batches.iter().map(|lent| lent.fetched.len()).sum()
     }
 
-    /// A record that is lent, and where it came from.
+    /// Returns the record at `index` in the last fetch, with its topic and partition.
     pub(crate) fn record(&self, index: usize) -> Option<(RecordView<'_>, &Topic, PartitionId)> {
         let entry = self.entries.get(index)?;
         let lent = &self.batches[entry.batch as usize];
@@ -408,18 +418,18 @@ impl Fetcher {
         Some((entry.view(lent.fetched.bytes()), &assigned.topic, assigned.partition.name().partition))
     }
 
-    /// A record that is lent, to be kept longer than that.
+    /// Pins the record at `index` in the last fetch, so that it stays valid after the next fetch.
     pub(crate) fn hold(&self, index: usize) -> Option<Held> {
         let entry = *self.entries.get(index)?;
         Some(Held { fetched: self.batches[entry.batch as usize].fetched.clone(), entry })
     }
 
-    /// Damage that was passed over on the way to what is lent.
+    /// Returns the corrupt ranges that the last fetch skipped.
     pub(crate) fn skipped(&self) -> &[Damage] {
         &self.skipped
     }
 
-    /// How far the partitions have come of which something is lent, or was passed over.
+    /// Returns the new position of each partition in which the last fetch returned or skipped records.
     pub(crate) fn lent(&self) -> Vec<Done> {
         let lent = self.touched.iter().map(|at| {
             let Assigned { topic, partition, position, .. } = &self.assigned[*at];
@@ -436,7 +446,8 @@ impl Fetcher {
         Ok(())
     }
 
-    /// Goes back to an offset that it has come by. If the log has let go of it, the next fetch says so.
+    /// Rewinds a partition to an offset that was read earlier. If retention has deleted that offset, the next fetch
+    /// fails.
     pub(crate) fn turn_back(&mut self, place: TopicIdPartition, offset: Offset) {
         let place_of = |assigned: &Assigned| (assigned.topic.id(), assigned.partition.name().partition);
         if let Some(assigned) = self.assigned.iter_mut().find(|assigned| place_of(assigned) == place)
@@ -448,7 +459,7 @@ impl Fetcher {
         }
     }
 
-    /// Goes to where `start` is now.
+    /// Resolves `start` to an offset, seeks to it and returns it.
     pub(crate) fn seek_to(&mut self, partition: &TopicPartition, start: Start) -> Result<Offset> {
         let assigned = self.find(partition).ok_or_else(|| not_assigned(partition))?;
         let position = self.offset_of(&assigned.partition, start)?;
@@ -456,19 +467,19 @@ impl Fetcher {
         Ok(position)
     }
 
-    /// Leaves a partition out, or no longer does.
+    /// Pauses or resumes a partition.
     pub(crate) fn pause(&mut self, partition: &TopicPartition, is_paused: bool) -> Result<()> {
         self.find_mut(partition)?.is_paused = is_paused;
         Ok(())
     }
 
-    /// Those that are left out.
+    /// Returns the paused partitions.
     pub(crate) fn paused(&self) -> Vec<TopicPartition> {
         let paused = self.assigned.iter().filter(|assigned| assigned.is_paused);
         paused.map(|assigned| assigned.partition.name().clone()).collect()
     }
 
-    /// How old the next record to be lent from a partition is; `None` where there is none.
+    /// Returns the age of the next unread record in a partition, or `None` if there is none.
     pub(crate) fn age_of_next(&self, partition: &TopicPartition) -> Result<Option<Duration>> {
         let assigned = self.find(partition).ok_or_else(|| not_assigned(partition))?;
         let log = assigned.partition.log();
@@ -481,10 +492,10 @@ impl Fetcher {
         Ok(next.map(|time| assigned.topic.home().clock.since(time)))
     }
 
-    /// A commit of what lies before `offset`, which the partition was lent up to at least.
+    /// Validates `offset` for a commit. It must be in the log and must not exceed the partition's position.
     ///
     /// # Errors
-    /// [`Error::NotAssigned`], [`Error::CommitAhead`], [`Error::OffsetOutOfRange`].
+    /// Returns [`Error::NotAssigned`], [`Error::CommitAhead`] or [`Error::OffsetOutOfRange`].
     pub(crate) fn done(&self, partition: &TopicPartition, offset: Offset) -> Result<Done> {
         let assigned = self.find(partition).ok_or_else(|| not_assigned(partition))?;
         let position = assigned.position;
@@ -498,16 +509,16 @@ impl Fetcher {
         Ok(Done { topic: assigned.topic.id(), partition: Arc::clone(&assigned.partition), offset })
     }
 
-    /// Whether every log of those that are meant has the position that it is to be read from.
+    /// Checks that the position of each partition selected by `is_meant` is within its log.
     ///
     /// # Errors
-    /// [`Error::OffsetOutOfRange`].
+    /// Returns [`Error::OffsetOutOfRange`] for the first position that is not.
     pub(crate) fn check_begun(&self, is_meant: impl Fn(&TopicPartition) -> bool) -> Result<()> {
         let mut meant = self.assigned.iter().filter(|assigned| is_meant(assigned.partition.name()));
         meant.try_for_each(|assigned| assigned.partition.log().check_offset(assigned.position).map(drop))
     }
 
-    /// The partitions that are read.
+    /// Returns the topic ID and partition number of each assigned partition.
     pub(crate) fn places(&self) -> BTreeSet<TopicIdPartition> {
         self.assigned.iter().map(|assigned| (assigned.topic.id(), assigned.partition.name().partition)).collect()
     }
@@ -550,9 +561,9 @@ impl Fetcher {
         found.ok_or_else(|| not_assigned(partition))
     }
 
-    /// Has the next poll lend again what is on loan.
+    /// Rewinds the positions, so that the next poll returns the records of the last fetch again.
     pub(crate) fn lend_again(&mut self) {
-        // Backwards: the first record of each partition has the last word.
+        // Iterate in reverse, so that each partition ends up at the offset of its first record.
         for entry in self.entries.iter().rev() {
             let assigned = &mut self.assigned[self.batches[entry.batch as usize].from];
             (assigned.position, assigned.rest) = (entry.offset, None);
@@ -568,7 +579,8 @@ fn not_assigned(partition: &TopicPartition) -> Error {
     Error::NotAssigned { partition: partition.clone() }
 }
 
-/// Notes where the batch's records lie, from the position on, and moves the position behind them.
+/// Adds up to `room` records of the batch to `entries`, starting at the partition's position, and advances the position
+/// past them.
 fn lend(
     assigned: &mut Assigned,
     fetched: &mut Fetched,
@@ -601,7 +613,7 @@ fn lend(
         assigned.position = record.offset + 1;
     }
     if entries.len() - before.0 < room {
-        // Read to its end, which may lie behind its last record.
+        // The batch is exhausted. After compaction, its end offset can be well past its last record.
         assigned.position = fetched.end_offset();
     }
     Ok(())
@@ -614,7 +626,7 @@ mod tests {
     use crate::common::record::Record;
 
     #[test]
-    fn a_topic_that_is_deleted_in_the_middle_of_a_fetch_takes_no_record_of_others_with_it() {
+    fn topic_deleted_during_fetch_keeps_other_topics_records() {
         let broker = Broker::in_memory().expect("a broker");
         let mut fetcher = Fetcher::new(Visibility::default(), Limits { records: 500, bytes: 1 << 20 });
         let topics = ["a", "b"].map(|name| broker.topic(name).create().expect("a topic"));
@@ -623,23 +635,23 @@ mod tests {
             fetcher.assign(topic, 0, 0).expect("there");
         }
         topics[1].delete_with(|| Ok(())).expect("deleted");
-        assert!(fetcher.fetch().expect("those of the other one first"));
+        assert!(fetcher.fetch().expect("the remaining topic's records are returned first"));
         assert_eq!(fetcher.len(), 1);
         assert!(matches!(fetcher.fetch(), Err(Error::TopicDeleted { .. })));
     }
 
     #[test]
-    fn a_poll_does_not_fail_for_a_topic_that_is_just_being_deleted() {
+    fn poll_succeeds_while_a_topic_is_being_deleted() {
         for is_in_group in [false, true] {
             let broker = Broker::in_memory().expect("a broker");
             let [_, gone] = ["a", "b"].map(|name| broker.topic(name).create().expect("a topic"));
             let start = Start::Earliest;
             let builder = if is_in_group { broker.consumer("g", start) } else { broker.reader(start) };
             let mut consumer = builder.topics(["a", "b"]).build().expect("a consumer");
-            // Whoever deletes it has come no further, and told nobody.
+            // Simulate a deletion that has closed the topic but not yet updated the registry.
             gone.delete_with(|| Ok(())).expect("deleted");
             for _ in 0..3 {
-                assert!(consumer.poll(Duration::ZERO).expect("the other one is there").is_none());
+                assert!(consumer.poll(Duration::ZERO).expect("the other topic still exists").is_none());
             }
             assert_eq!(consumer.positions().len(), 1);
         }

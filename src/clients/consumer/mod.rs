@@ -1,4 +1,5 @@
-//! Reading: a position in each partition, records lent from the map, and commits that are asked for.
+//! The consumer: keeps a position in each partition, returns records borrowed from the log, and commits only on
+//! request.
 
 pub(crate) mod commit;
 pub(crate) mod subscription;
@@ -45,20 +46,22 @@ use crate::log::isolation::IsolationLevel;
 use crate::platform::time::Deadline;
 use crate::ring::{Notify, Waiting, arm_all, wait_any};
 
-/// Reads one or more topics, alone or for a group.
+/// Reads records from one or more topics, either standalone or as a member of a consumer group.
 ///
-/// A consumer has a position in each partition: the next offset it will be lent. [`poll`](Self::poll) moves it on;
-/// [`Batch::commit`] tells the group. A consumer that ends without committing leaves the group where it was, and
-/// whoever has the partition next is lent the same records again: at least once. There is no commit that was not asked
-/// for.
+/// A consumer has a position in each partition: the offset of the next record to return. [`poll`](Self::poll) advances
+/// the position, and [`Batch::commit`] stores it as the group's committed offset. There is no auto-commit.
 ///
-/// The members of a group share the partitions of its topics: each is read by one of them at a time. When one joins,
-/// leaves, or has not polled for [`poll_timeout`](ConsumerBuilder::poll_timeout), partitions move. A member that has to
-/// give one up does so in its next poll; with [`poll_event`](Self::poll_event) it is told, and may first finish and
-/// commit what it is working on. A commit that comes too late is refused with [`Error::Revoked`] or
-/// [`Error::Evicted`], so nobody's commit ever takes back another's.
+/// Delivery is at least once: after a restart or a reassignment, the partition's next owner starts at the committed
+/// offset and receives the uncommitted records again. A running consumer does not receive them again unless it
+/// [seeks](Self::seek) back, and its next commit in that partition covers them.
 ///
-/// A slow consumer holds nobody back: records wait in the log.
+/// A group assigns each partition of its topics to one member at a time. It rebalances when a member joins, leaves, or
+/// does not poll within [`max_poll_interval`](ConsumerBuilder::max_poll_interval). A member releases revoked partitions
+/// in its next poll. Use [`poll_event`](Self::poll_event) to be notified, so that you can finish and commit your work
+/// first. A commit that arrives too late fails with [`Error::Revoked`] or [`Error::Evicted`], so a former owner never
+/// overwrites the new owner's commit.
+///
+/// A slow consumer does not block producers or other consumers: its unread records stay in the log.
 ///
 /// ```
 /// use headwater::{Broker, Record, Start};
@@ -85,30 +88,30 @@ use crate::ring::{Notify, Waiting, arm_all, wait_any};
 pub struct Consumer {
     fetcher: Fetcher,
     subscription: Subscription,
-    /// To read what was named, and for the group.
+    /// Cached authorization to read the named topics and the group.
     permit: Permit,
     start: Start,
-    /// `None` for a consumer that was made from a topic.
+    /// The broker's topic registry. `None` for a consumer created with `Topic::consumer`.
     registry: Option<Arc<Registry>>,
     joined: Option<Joined>,
-    /// Partitions to be read that have no position yet.
+    /// Partitions that are assigned to this consumer but have no position yet.
     granted: Vec<TopicIdPartition>,
-    /// What has changed and was not told yet.
+    /// Assignment changes that have not been returned as events yet.
     changes: VecDeque<Change>,
 }
 
-/// A consumer's part in a group.
+/// A consumer's group membership and the state that goes with it.
 struct Joined {
-    /// Kept for as long as there are members.
+    /// The group coordinator, kept alive for as long as it has members.
     groups: Arc<Groups>,
     spec: GroupSpec,
     committer: Committer,
     generation: u32,
-    /// The group's version when this consumer was last up to date with it.
+    /// The group's version when this consumer last synchronized with the group.
     seen: u64,
 }
 
-/// Partitions that came or went, and topics that did not come.
+/// A pending event: an assignment change, or a topic that cannot be opened.
 enum Change {
     Assigned(Vec<(TopicPartition, Offset)>),
     Revoked(Revoked),
@@ -121,17 +124,18 @@ impl Joined {
         &self.committer.member
     }
 
-    /// Returns where the group was in partitions without a committed offset, as far as this broker can tell.
+    /// Returns the group's earlier positions in partitions without a committed offset, as far as this broker knows
+    /// them.
     fn resume_points(&self) -> ResumePoints {
         let offsets = self.groups.offsets_to_look_at().ok().flatten();
         offsets.map(|offsets| offsets.resume_points(&self.spec.name)).unwrap_or_default()
     }
 
-    /// Returns where the group begins in a partition without a committed offset, given the consumer's `start`, the offset
-    /// that this is now, and where the group was before.
+    /// Returns the offset at which the group starts in a partition without a committed offset. `offset` is the
+    /// consumer's `start` resolved to an offset, and `resume` is the group's earlier position, if known.
     ///
-    /// `Start::Latest` is for a group that is new: one that returns continues where it was. The other starts name a place,
-    /// so the group goes there, and the records that it skips on the way are reported.
+    /// `Start::Latest` applies only to a new group; a returning group continues at its earlier position. Any other
+    /// `start` is an explicit position, so the group starts there and an alert reports the skipped records.
     fn begin_at(
         &self,
         topic: &Topic,
@@ -142,7 +146,12 @@ impl Joined {
         if start != Start::Latest {
             if let Some(Start::Offset(was)) = resume {
                 let was = topic.partition(place.1)?.transactions().skip_released(was);
-                self.report_skip(topic, place, was..offset, "it has no committed offset there, and starts after them");
+                self.report_skip(
+                    topic,
+                    place,
+                    was..offset,
+                    "the group has no committed offset there and starts after them",
+                );
             }
             return Ok(offset);
         }
@@ -151,8 +160,8 @@ impl Joined {
             Some(Start::Offset(was)) => was,
             Some(since) => topic.partition(place.1)?.log().offset_of(since, Default::default())?,
         });
-        // In a cluster the coordinator does this when it hears where the member began.
-        // Like a commit, it must not outlive the records before it.
+        // In a cluster, the coordinator records the start offset when the member reports it. As with a commit, the
+        // records before that offset must be fsynced first.
         if let Part::Here(member) = &**self.member()
             && topic.partition(place.1)?.log().sync_to(offset).is_ok()
         {
@@ -227,20 +236,27 @@ impl Consumer {
         Ok(consumer)
     }
 
-    /// Lends the next records, waiting for at most `timeout` if there are none; `None` when there still are none.
+    /// Returns the next batch of records, blocking for up to `timeout` if none are available. Returns `None` on
+    /// timeout.
     ///
-    /// The positions move on behind what is lent. Records of one partition come in order; the partitions take turns.
-    /// Partitions that the group wants back are given up here, those that it grants are taken up: whoever wants to know
-    /// of that uses [`poll_event`](Self::poll_event).
+    /// The positions advance past the returned records, whether or not you commit them. Records of one partition arrive
+    /// in order, and partitions are read round-robin. This call also releases revoked partitions and starts reading
+    /// newly assigned ones. Use [`poll_event`](Self::poll_event) to be notified of those changes.
+    ///
+    /// While the consumer is throttled by a quota, it receives no records and no error.
     ///
     /// # Errors
-    /// [`Error::Damaged`], with the position left before it: `seek` to [`Damage::to`](crate::Damage::to) to go on
-    /// behind. [`Error::OffsetOutOfRange`] if the position is not, or no longer, in the log. [`Error::TopicDeleted`] if
-    /// there is no topic left to read. [`Error::Denied`] once it may not read any more, until it may again;
-    /// [`Error::NoQuota`] if it may read nothing. (Of a quota that is used up there are no records for a while.)
-    /// [`Error::Evicted`] if another consumer took this one's name in the group.
-    /// [`Error::Closed`] once the broker is closed, also while waiting. [`Error::Io`].
-    /// [`Error::Unsupported`] for [`IsolationLevel::ReadCommitted`] at an open transaction that nothing can end.
+    /// - [`Error::Damaged`] if the log is corrupt at the position. The position does not move; [`seek`](Self::seek) to
+    ///   [`Corruption::to`](crate::Corruption::to) to skip the corrupt range.
+    /// - [`Error::OffsetOutOfRange`] if the position is before the start or past the end of the log.
+    /// - [`Error::TopicDeleted`] if all of the consumer's topics have been deleted.
+    /// - [`Error::Denied`] for as long as the caller lacks permission to read.
+    /// - [`Error::NoQuota`] if the read quota is zero.
+    /// - [`Error::Evicted`] if another consumer joined the group with this consumer's group instance ID.
+    /// - [`Error::Closed`] if the broker is closed before or during the call.
+    /// - [`Error::Io`] if reading the log fails.
+    /// - [`Error::Unsupported`] if an [`IsolationLevel::ReadCommitted`] consumer reaches an open transaction that no
+    ///   coordinator can end.
     pub fn poll(&mut self, timeout: Duration) -> Result<Option<Batch<'_>>> {
         let deadline = Deadline::after(timeout);
         loop {
@@ -255,11 +271,14 @@ impl Consumer {
         Ok(Some(Batch::new(self)))
     }
 
-    /// As [`poll`](Self::poll), and says when partitions come and go, and which topics cannot be opened. Each of them is told once, before any record of
-    /// a partition that comes, and after the last one of a partition that goes. See [`Revoked`] for an example.
+    /// Returns the next [`Event`], blocking for up to `timeout` if there is none. Returns `None` on timeout.
+    ///
+    /// Works like [`poll`](Self::poll), but also reports assignment changes and topics that cannot be opened, once
+    /// each. An assignment is reported before the partition's first record, and a revocation after its last. See
+    /// [`Revoked`] for an example.
     ///
     /// # Errors
-    /// As [`poll`](Self::poll).
+    /// Returns the same errors as [`poll`](Self::poll).
     pub fn poll_event(&mut self, timeout: Duration) -> Result<Option<Event<'_>>> {
         let deadline = Deadline::after(timeout);
         loop {
@@ -276,12 +295,13 @@ impl Consumer {
         Ok(Some(Event::Records(Batch::new(self))))
     }
 
-    /// As [`poll`](Self::poll) without an end to the waiting, for tasks of any runtime.
+    /// Waits asynchronously for the next batch of records. This is [`poll`](Self::poll) without a timeout, and it works
+    /// on any async runtime.
     ///
-    /// Cancel-safe: the positions move only when the batch is returned.
+    /// This method is cancel-safe: the positions advance only when a batch is returned.
     ///
     /// # Errors
-    /// As [`poll`](Self::poll).
+    /// Returns the same errors as [`poll`](Self::poll).
     pub async fn poll_async(&mut self) -> Result<Batch<'_>> {
         loop {
             self.settle()?;
@@ -293,12 +313,14 @@ impl Consumer {
         Ok(Batch::new(self))
     }
 
-    /// As [`poll_event`](Self::poll_event) without an end to the waiting, for tasks of any runtime.
+    /// Waits asynchronously for the next [`Event`]. This is [`poll_event`](Self::poll_event) without a timeout, and it
+    /// works on any async runtime.
     ///
-    /// Cancel-safe: what has changed is told by the next call, and the positions move only when records are returned.
+    /// This method is cancel-safe: the next call reports any pending change, and the positions advance only when
+    /// records are returned.
     ///
     /// # Errors
-    /// As [`poll`](Self::poll).
+    /// Returns the same errors as [`poll`](Self::poll).
     pub async fn poll_event_async(&mut self) -> Result<Event<'_>> {
         loop {
             if let Some(change) = self.next_change()? {
@@ -312,13 +334,14 @@ impl Consumer {
         Ok(Event::Records(Batch::new(self)))
     }
 
-    /// Fetches what is next. Whether there was anything.
+    /// Fetches the next records without blocking. Returns whether there were any.
     fn fetch(&mut self) -> Result<bool> {
         let found = self.fetcher.fetch();
         self.unless_gone(found)
     }
 
-    /// A topic that was deleted since this consumer looked is no error for those that look again: there may be others.
+    /// Treats `TopicDeleted` as an empty fetch if the consumer has a registry. The next refresh drops the deleted
+    /// topic, and other topics may remain.
     fn unless_gone(&self, found: Result<bool>) -> Result<bool> {
         match found {
             Err(Error::TopicDeleted { .. }) if self.registry.is_some() => Ok(false),
@@ -326,7 +349,8 @@ impl Consumer {
         }
     }
 
-    /// Takes up what has changed, and tells the first of it. What failed is met again once everything was told.
+    /// Updates the assignment and returns the first pending event. An error from the update is returned only after all
+    /// pending events; the next update runs into it again.
     fn next_change(&mut self) -> Result<Option<Event<'static>>> {
         let taken_up = self.take_up();
         match self.changes.pop_front() {
@@ -338,20 +362,21 @@ impl Consumer {
         }
     }
 
-    /// Takes up what has changed without telling, until nothing changes any more: what is given up may have the group
-    /// grant something else.
+    /// Updates the assignment and discards the events. Repeats until nothing changes, because releasing one partition
+    /// can make the group assign another.
     fn settle(&mut self) -> Result<()> {
         loop {
             self.take_up()?;
             if self.changes.is_empty() {
                 return Ok(());
             }
-            // Those that are revoked go to others here. What was lent from them is with the caller no more.
+            // Dropping the events releases the revoked partitions. The caller no longer borrows any of their records.
             self.changes.clear();
         }
     }
 
-    /// Comes up to date with the registry and the group. Ends the loan of what was fetched last.
+    /// Releases the last fetched batch, then synchronizes the subscription and the assignment with the topic registry
+    /// and the group.
     fn take_up(&mut self) -> Result<()> {
         self.fetcher.take_back();
         self.permit.check()?;
@@ -362,7 +387,7 @@ impl Consumer {
             match &self.joined {
                 Some(joined) => {
                     let told = joined.member().subscribe(self.subscription.ids());
-                    // Only since it was told does the group want them back.
+                    // The group accepts the release of these partitions only after it has the new subscription.
                     joined.member().release(&gone);
                     self.subscribed(told)?;
                 }
@@ -376,7 +401,7 @@ impl Consumer {
         self.place_granted()
     }
 
-    /// A changed subscription was told to the group; who was evicted meanwhile finds out when it listens next.
+    /// Checks the result of a subscription update. Ignores an eviction, which the next group sync detects and handles.
     fn subscribed(&self, told: Result<()>) -> Result<()> {
         match told {
             Err(Error::Evicted { .. }) | Ok(()) => Ok(()),
@@ -384,7 +409,7 @@ impl Consumer {
         }
     }
 
-    /// Reads no more of topics that are gone; what this consumer had of them.
+    /// Unassigns the partitions of topics that are no longer in the subscription, and returns them.
     fn drop_gone(&mut self) -> Vec<TopicIdPartition> {
         let subscription = &self.subscription;
         let mut gone: Vec<_> = self.granted.extract_if(.., |(topic, _)| subscription.topic(*topic).is_none()).collect();
@@ -396,7 +421,7 @@ impl Consumer {
         gone
     }
 
-    /// Without a group: every partition that is not read yet.
+    /// Assigns every subscribed partition that is not assigned yet. Used by consumers without a group.
     fn read_all(&mut self) {
         let read = self.fetcher.places();
         for topic in self.subscription.topics() {
@@ -405,7 +430,7 @@ impl Consumer {
         }
     }
 
-    /// Hears what the group wants, and joins it anew after an eviction.
+    /// Applies the group's latest assignments and revocations. Rejoins the group after an eviction.
     fn listen_to_group(&mut self) -> Result<()> {
         let Some(joined) = &mut self.joined else { return Ok(()) };
         let seen = joined.member().version();
@@ -416,7 +441,7 @@ impl Consumer {
         };
         (joined.generation, joined.seen) = (generation, seen);
         self.granted.extend(assigned);
-        // As they were named, and not by identities, which are drawn.
+        // Sort in subscription order. Topic IDs are random, so their order would not be deterministic.
         self.granted.sort_by_key(|(topic, partition)| (self.subscription.rank(*topic), *partition));
         if revoke.is_empty() {
             return Ok(());
@@ -425,7 +450,7 @@ impl Consumer {
         let (never_read, granted) = std::mem::take(&mut self.granted).into_iter().partition(|at| revoke.contains(at));
         self.granted = granted;
         joined.member().release(&Vec::from_iter::<Vec<TopicIdPartition>>(never_read));
-        // Those that are in neither are with a `Revoked` that was told already.
+        // A revoked partition that is neither granted nor in the fetcher already belongs to an earlier `Revoked`.
         let left = self.fetcher.unassign(|topic, partition| revoke.contains(&(topic, partition)));
         if !left.is_empty() {
             self.changes.push_back(Change::Revoked(Revoked::new(joined.committer.clone(), left)));
@@ -433,12 +458,12 @@ impl Consumer {
         Ok(())
     }
 
-    /// Everything it had is another's by now.
+    /// Rejoins the group after an eviction, and reports all previously owned partitions as lost.
     fn rejoin(&mut self) -> Result<()> {
         let left = self.fetcher.unassign(|_, _| true);
         self.granted.clear();
         let mut lost: BTreeSet<TopicPartition> = left.iter().map(|left| left.partition.name().clone()).collect();
-        // What was not told yet is told as it is now: one that came and is gone again never came.
+        // Merge the pending events. A partition whose assignment was never reported is not reported as lost either.
         for change in std::mem::take(&mut self.changes) {
             match change {
                 Change::Assigned(partitions) => {
@@ -452,13 +477,14 @@ impl Consumer {
         if !lost.is_empty() {
             self.changes.push_back(Change::Lost(lost.into_iter().collect()));
         }
-        let joined = self.joined.as_mut().expect("only a member is evicted");
+        let joined = self.joined.as_mut().expect("only a group member can be evicted");
         let spec = joined.spec.join(self.subscription.ids());
         joined.committer.member = joined.groups.rejoin(joined.member(), spec)?;
         self.listen_to_group()
     }
 
-    /// Gives what is to be read a position, in order. What cannot be given one now is tried again at the next poll.
+    /// Gives each newly assigned partition its initial position, in order. After an error, the remaining partitions are
+    /// retried at the next poll.
     fn place_granted(&mut self) -> Result<()> {
         let mut assigned = Vec::new();
         let mut placed = Ok(());
@@ -473,7 +499,7 @@ impl Consumer {
                         placed = Err(error);
                     }
                 },
-                // It was deleted meanwhile.
+                // The topic was deleted after the partition was assigned.
                 None => self.joined.iter().for_each(|joined| joined.member().release(&[place])),
             }
         }
@@ -492,9 +518,9 @@ impl Consumer {
         let partition = topic.partition(place.1)?;
         let log = partition.log();
         let start = || match self.start {
-            // Whether the log has it shows at the first fetch: there a `seek` can answer it.
+            // The first fetch checks the range, so the caller can recover from an error with `seek`.
             Start::Offset(offset) => Ok(offset),
-            // All that is in there has come since.
+            // The partition is newer than the consumer, so all of its records count as new.
             Start::Latest if self.subscription.is_younger(place) => Ok(log.start()),
             start => self.fetcher.offset_of(partition, start),
         };
@@ -502,7 +528,7 @@ impl Consumer {
             None => start()?,
             Some(joined) => match (joined.member().committed(place), self.start) {
                 (Some(committed), _) => committed,
-                // Where nobody can begin, the group has not begun.
+                // Do not record an out-of-range offset as the group's start.
                 (None, Start::Offset(offset)) if log.check_offset(offset).is_err() => offset,
                 (None, _) => {
                     let begin = || {
@@ -524,7 +550,7 @@ impl Consumer {
         Ok(named)
     }
 
-    /// Waits for something to do. Whether there may be something, before the deadline.
+    /// Blocks until there may be records or changes. Returns `false` if the deadline passed without any.
     fn wait(&self, deadline: Deadline) -> bool {
         let waits = self.joined.as_ref().map(|joined| joined.member().wait());
         let partitions = self.fetcher.news();
@@ -554,7 +580,7 @@ impl Consumer {
         .await;
     }
 
-    /// Whatever may have something to do for this consumer.
+    /// Returns every notifier that can wake this consumer: its partitions, the group, the registry and the quota.
     fn news<'a>(
         &'a self,
         partitions: &'a [Arc<crate::broker::partition::Partition>],
@@ -570,7 +596,7 @@ impl Consumer {
         self.fetcher.has_news() || self.has_changes()
     }
 
-    /// Whether the group or the registry has news.
+    /// Returns whether the group or the topic registry has changed since the last update, or the broker has closed.
     fn has_changes(&self) -> bool {
         self.joined.as_ref().is_some_and(|joined| joined.member().version() != joined.seen)
             || self
@@ -579,87 +605,102 @@ impl Consumer {
                 .is_some_and(|registry| self.subscription.is_behind(registry) || registry.home().check_open().is_err())
     }
 
-    /// Has the next poll begin at `offset` in a partition. Nothing is committed by that.
+    /// Sets the position in a partition, so that the next poll starts at `offset`. Does not commit.
     ///
     /// # Errors
-    /// [`Error::OffsetOutOfRange`] if the log does not have it; [`Error::NotAssigned`] if this consumer does not read
-    /// that partition.
+    /// - [`Error::OffsetOutOfRange`] if `offset` is before the start or past the end of the log.
+    /// - [`Error::NotAssigned`] if the partition is not assigned to this consumer.
     pub fn seek(&mut self, partition: &TopicPartition, offset: Offset) -> Result<()> {
         self.fetcher.seek(partition, offset)
     }
 
-    /// Has the next poll begin at the first record of `time` or later, behind the last one where there is none.
-    /// Returns that offset. Nothing is committed by that.
+    /// Seeks to the first record whose timestamp is `time` or later, or to the end of the log if there is none. Returns
+    /// the new position. Does not commit.
     ///
     /// # Errors
-    /// [`Error::NotAssigned`]; [`Error::Damaged`] or [`Error::Io`] if the log cannot be searched.
+    /// - [`Error::NotAssigned`] if the partition is not assigned to this consumer.
+    /// - [`Error::Damaged`] or [`Error::Io`] if the log cannot be searched.
     #[doc(alias = "offsetsForTimes")]
     pub fn seek_to_time(&mut self, partition: &TopicPartition, time: Timestamp) -> Result<Offset> {
         self.fetcher.seek_to(partition, Start::Timestamp(time))
     }
 
-    /// Has the next poll begin where `start` is now. Returns that offset. Nothing is committed by that.
+    /// Resolves `start` to an offset and seeks to it. Returns the new position. Does not commit.
     ///
     /// # Errors
-    /// As [`seek`](Self::seek) and [`seek_to_time`](Self::seek_to_time).
+    /// Returns the errors of [`seek`](Self::seek) and [`seek_to_time`](Self::seek_to_time).
     pub fn seek_to(&mut self, partition: &TopicPartition, start: Start) -> Result<Offset> {
         self.fetcher.seek_to(partition, start)
     }
 
-    /// Leaves a partition out of the following polls. It stays this consumer's, and keeps its position. A partition
-    /// that goes and comes back is no longer paused.
+    /// Stops returning records from a partition until you call [`resume`](Self::resume).
+    ///
+    /// The partition stays assigned and keeps its position. If it is revoked and assigned again, it is no longer
+    /// paused.
     ///
     /// # Errors
-    /// [`Error::NotAssigned`].
+    /// Returns [`Error::NotAssigned`] if the partition is not assigned to this consumer.
     pub fn pause(&mut self, partition: &TopicPartition) -> Result<()> {
         self.fetcher.pause(partition, true)
     }
 
-    /// Reads a partition again that was paused; fine if it was not.
+    /// Resumes reading a paused partition. Does nothing if the partition is not paused.
     ///
     /// # Errors
-    /// [`Error::NotAssigned`].
+    /// Returns [`Error::NotAssigned`] if the partition is not assigned to this consumer.
     pub fn resume(&mut self, partition: &TopicPartition) -> Result<()> {
         self.fetcher.pause(partition, false)
     }
 
-    /// The partitions that are paused.
+    /// Returns the paused partitions.
     pub fn paused(&self) -> Vec<TopicPartition> {
         self.fetcher.paused()
     }
 
-    /// The next offset to be lent from a partition; `None` if this consumer does not read it.
+    /// Returns the offset of the next record to read from a partition, or `None` if the partition is not assigned to
+    /// this consumer.
     pub fn position(&self, partition: &TopicPartition) -> Option<Offset> {
         self.fetcher.position(partition)
     }
 
-    /// The partitions that are read, with their positions.
+    /// Returns the assigned partitions with their positions.
     pub fn positions(&self) -> Vec<(TopicPartition, Offset)> {
         self.fetcher.positions()
     }
 
-    /// What the group has committed for a partition: where the next consumer will begin.
+    /// Returns the group's committed offset for a partition, which is where the partition's next owner starts.
+    ///
+    /// Returns `None` if nothing is committed, the partition is not assigned to this consumer, or the consumer has no
+    /// group.
     pub fn committed(&self, partition: &TopicPartition) -> Option<Offset> {
         let topic = self.fetcher.topic_of(partition)?;
         self.joined.as_ref()?.member().committed((topic, partition.partition))
     }
 
-    /// Commits that everything before these offsets is done with, for work that ends in another order than it is
-    /// polled. Committing an earlier offset than the group has committed takes it back there.
+    /// Commits the given offsets, marking all records before each offset as processed. Blocks like [`Batch::commit`].
+    ///
+    /// Use this when records finish in a different order than they were polled. An offset below the current committed
+    /// offset moves the committed offset back.
     ///
     /// # Errors
-    /// [`Error::NoGroup`]; [`Error::NotAssigned`] for a partition that this consumer does not read,
-    /// [`Error::CommitAhead`] for an offset behind its position, [`Error::OffsetOutOfRange`] for one that the log no
-    /// longer has: nothing was committed then. Otherwise as [`Batch::commit`].
+    /// Nothing is committed after any of these errors:
+    ///
+    /// - [`Error::NoGroup`] if the consumer has no group.
+    /// - [`Error::NotAssigned`] if a partition is not assigned to this consumer.
+    /// - [`Error::CommitAhead`] if an offset is greater than the consumer's position.
+    /// - [`Error::OffsetOutOfRange`] if an offset is no longer in the log.
+    ///
+    /// Also returns the errors of [`Batch::commit`].
     pub fn commit_offsets(&self, offsets: impl IntoIterator<Item = (TopicPartition, Offset)>) -> Result<()> {
         let (committer, done) = self.done(offsets)?;
         committer.commit(&done)
     }
 
-    /// As [`commit_offsets`](Self::commit_offsets), for tasks. Cancelling it may leave the commit noted or not.
+    /// Commits the given offsets asynchronously; see [`commit_offsets`](Self::commit_offsets). If the future is
+    /// cancelled, the commit may or may not take effect.
     ///
     /// # Errors
-    /// As [`commit_offsets`](Self::commit_offsets).
+    /// Returns the same errors as [`commit_offsets`](Self::commit_offsets).
     pub async fn commit_offsets_async(
         &self,
         offsets: impl IntoIterator<Item = (TopicPartition, Offset)>,
@@ -674,53 +715,62 @@ impl Consumer {
         Ok((&joined.committer, done?))
     }
 
-    /// How many records lie between the positions and the ends of the logs.
+    /// Returns the number of records between the consumer's positions and the ends of the logs, summed over its
+    /// partitions.
     ///
-    /// Transaction markers do not count. With [`IsolationLevel::ReadCommitted`] neither do aborted records, nor those from
-    /// the last stable offset on. To find them, each call reads up to 16 MiB more of a partition that has transactions.
+    /// Transaction markers do not count. With [`IsolationLevel::ReadCommitted`], aborted records and records at or
+    /// after the last stable offset do not count either. To find them, each call scans up to 16 MiB more of every
+    /// partition that has transactions.
     pub fn lag(&self) -> u64 {
         self.fetcher.lag()
     }
 
-    /// The same for one partition; `None` if this consumer does not read it.
+    /// Returns the [lag](Self::lag) in one partition, or `None` if the partition is not assigned to this consumer.
     pub fn partition_lag(&self, partition: &TopicPartition) -> Option<u64> {
         self.fetcher.partition_lag(partition)
     }
 
-    /// How old the next record is that this consumer will be lent from a partition, by its timestamp and the broker's
-    /// clock; `None` where there is none. A record from the future is of age zero. Reads a record.
+    /// Returns the age of the next unread record in a partition, or `None` if there is no unread record.
+    ///
+    /// The age is the broker's current time minus the record's timestamp, and zero for a timestamp in the future. This
+    /// call reads the record from the log.
     ///
     /// # Errors
-    /// [`Error::NotAssigned`], and as [`poll`](Self::poll).
+    /// Returns [`Error::NotAssigned`] if the partition is not assigned to this consumer, and the errors of
+    /// [`poll`](Self::poll).
     pub fn oldest_unread_age(&self, partition: &TopicPartition) -> Result<Option<Duration>> {
         self.fetcher.age_of_next(partition)
     }
 
-    /// Topics that fit a pattern or rule of this consumer's and cannot be opened, and why, as of its last poll. The
-    /// others are read, and these are tried again every 10 s. [`poll_event`](Self::poll_event) tells of each once.
+    /// Returns the topics that match the consumer's patterns or predicates but could not be opened as of the last poll,
+    /// each with its error.
+    ///
+    /// The consumer keeps reading its other topics and retries these every 10 s. [`poll_event`](Self::poll_event)
+    /// reports each one once.
     pub fn unopened(&self) -> impl Iterator<Item = (&TopicName, &Error)> {
         self.subscription.unopened()
     }
 
-    /// The group's name; `None` without one.
+    /// Returns the group's name, or `None` if the consumer has no group.
     pub fn group(&self) -> Option<&str> {
         self.joined.as_ref().map(|joined| joined.member().group())
     }
 
-    /// This consumer's name in its group, given anew when it joins; `None` without a group.
+    /// Returns the consumer's member ID, or `None` if it has no group. The ID changes each time the consumer joins.
     #[doc(alias = "member.id")]
     pub fn member_id(&self) -> Option<String> {
         self.joined.as_ref().map(|joined| joined.member().id().to_string())
     }
 
-    /// How often the group has shared out its partitions anew, as of this consumer's last poll; `None` without a group.
-    /// Counts from 1 for as long as the group has members in this process; in a cluster from a higher number on when
-    /// another node begins to coordinate.
+    /// Returns the group's generation as of the last poll, or `None` if the consumer has no group.
+    ///
+    /// The generation starts at 1 and increases with each rebalance, for as long as the group has members in this
+    /// process. In a cluster, it jumps to a higher number when another node becomes the coordinator.
     pub fn generation(&self) -> Option<u32> {
         self.joined.as_ref().map(|joined| joined.generation)
     }
 
-    /// Commits what is on loan.
+    /// Returns the committer and the offsets that would commit the current batch.
     fn committer(&self) -> Result<(&Committer, Vec<Done>)> {
         let joined = self.joined.as_ref().ok_or(Error::NoGroup)?;
         Ok((&joined.committer, self.fetcher.lent()))
@@ -728,13 +778,14 @@ impl Consumer {
 }
 
 impl Drop for Consumer {
-    /// The member leaves with its last handle; what others hold as `Revoked` stays until they are done with it.
+    /// Releases the consumer's partitions. The member leaves the group when its last handle is dropped, so partitions
+    /// in an outstanding `Revoked` stay owned until that is dropped too.
     fn drop(&mut self) {
         self.changes.clear();
         if let Some(joined) = &self.joined
             && Arc::strong_count(joined.member()) > 1
         {
-            // A member that was evicted has nothing to give.
+            // This fails only for an evicted member, which has nothing to release.
             let _ = joined.member().subscribe(BTreeSet::new());
             let places: Vec<_> = self.fetcher.places().into_iter().chain(self.granted.iter().copied()).collect();
             joined.member().release(&places);

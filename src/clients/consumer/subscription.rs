@@ -1,4 +1,4 @@
-//! Which topics a consumer reads: those it was given, those of a name, those whose names fit.
+//! A consumer's subscription: topics given by handle, by name, or by a pattern or predicate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,71 +15,71 @@ use crate::common::config::Want;
 use crate::common::error::{Error, Result};
 use crate::common::types::{PartitionId, TopicId, TopicName};
 
-/// How long a topic that cannot be opened is left alone: it may be read from end to end by each try.
+/// Delay before retrying a topic that cannot be opened. It is long because each attempt may scan the whole log.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
-/// What a consumer is to read.
+/// The topics that a consumer subscribes to.
 #[derive(Clone, Default)]
 pub(crate) struct Subscription {
-    /// By name, or given open.
+    /// Topics given by name or by handle.
     pub(crate) named: Vec<Named>,
-    /// By rule: topics that come later are read, too.
+    /// Predicates that select topics by name, including topics created later.
     pub(crate) rules: Vec<Rule>,
-    /// Who reads: of the topics that fit a rule, those that they may read.
+    /// The consumer's identity. Predicates select only topics that this caller may read.
     pub(crate) caller: Caller,
-    /// The registry as the rules have seen it, and what the caller was allowed then.
+    /// The versions of the registry and of the caller's permissions at the last refresh.
     seen: Option<(u64, u64)>,
-    /// The topics that are read now, in the order in which they came.
+    /// The currently subscribed topics, in the order in which they were added.
     topics: Vec<Topic>,
-    /// The same, with how many partitions each had when this last looked.
+    /// The ID and partition count of each subscribed topic at the last refresh.
     shape: Vec<(TopicId, PartitionId)>,
-    /// The same as it was at first.
+    /// The ID and partition count of each subscribed topic at the first refresh.
     first_shape: Option<Vec<(TopicId, PartitionId)>>,
-    /// Topics that fit a rule and cannot be opened, and why.
+    /// Topics that match a predicate but cannot be opened, with their errors.
     unopened: BTreeMap<TopicName, Error>,
-    /// Those of them that nobody has asked for yet.
+    /// Unavailable topics that have not been reported to the consumer yet.
     untold: Vec<(TopicName, Error)>,
-    /// When they are tried again, in the clock's uptime.
+    /// The clock uptime at which unavailable topics are retried.
     retry_at: Option<Duration>,
 }
 
-/// A topic that a consumer is to read.
+/// An explicitly subscribed topic, given by name or by handle.
 #[derive(Clone, Debug)]
 pub(crate) enum Named {
     Name(String),
     Open(Topic),
 }
 
-/// Says whether a topic is to be read.
+/// A predicate that selects topics by name.
 pub(crate) type Rule = Arc<dyn Fn(&TopicName) -> bool + Send + Sync>;
 
 impl Subscription {
-    /// What somebody is to read: nothing yet.
+    /// Creates an empty subscription for `caller`.
     pub(crate) fn new(caller: &Caller) -> Self {
         Self { caller: caller.clone(), ..Self::default() }
     }
 
-    /// Whether it can never read anything.
+    /// Returns `true` if the subscription has neither named topics nor predicates.
     pub(crate) fn is_empty(&self) -> bool {
         self.named.is_empty() && self.rules.is_empty()
     }
 
-    /// Whether topics that come later may be read, too.
+    /// Returns `true` if the subscription has predicates, and so can match topics created later.
     pub(crate) fn has_rules(&self) -> bool {
         !self.rules.is_empty()
     }
 
-    /// Opens what was named.
+    /// Opens the explicitly named topics.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::InvalidName`], [`Error::Closed`], and why one cannot be opened.
+    /// Returns [`Error::UnknownTopic`], [`Error::InvalidName`], [`Error::Closed`], or the error from opening a topic.
     pub(crate) fn open(&mut self, registry: Option<&Registry>) -> Result<()> {
         for named in self.named.clone() {
             let topic = match (&named, registry) {
                 (Named::Open(topic), _) => topic.clone(),
                 (Named::Name(name), Some(registry)) => registry.topic_on_demand(&self.caller, name)?,
                 (Named::Name(value), None) => {
-                    let limit = "a consumer made from a topic reads that one; `broker.consumer` takes names".into();
+                    let limit = "a consumer created from a topic reads only that topic; use `broker.consumer` to subscribe by name".into();
                     return Err(Error::InvalidConfig { setting: "topics", value: value.clone(), limit });
                 }
             };
@@ -95,30 +95,30 @@ impl Subscription {
         }
     }
 
-    /// Whether [`refresh`](Self::refresh) may find something new.
+    /// Returns whether [`refresh`](Self::refresh) may find a change.
     pub(crate) fn is_behind(&self, registry: &Registry) -> bool {
         let is_due = |at| registry.home().clock.uptime() >= at;
         self.seen != Some((registry.version(), self.caller.version())) || self.retry_at.is_some_and(is_due)
     }
 
-    /// Looks for topics and partitions that came or went since it last looked. Whether there were any. A topic that
-    /// cannot be opened is [told](Self::take_untold) once, and tried again after a while.
+    /// Updates the subscribed topics from the registry. Returns whether topics or partitions were added or removed. A
+    /// topic that cannot be opened is [reported](Self::take_unreported) once and retried after `RETRY_AFTER`.
     ///
     /// # Errors
-    /// [`Error::Closed`].
+    /// Returns [`Error::Closed`] if the broker is closed.
     pub(crate) fn refresh(&mut self, registry: &Arc<Registry>) -> Result<bool> {
         let version = (registry.version(), self.caller.version());
         let is_gone = |topic: &Topic| matches!(topic.check_open(), Err(Error::TopicDeleted { .. }));
-        // One is gone a moment before the registry says so.
+        // A topic is marked as deleted shortly before the registry's version changes.
         if !self.is_behind(registry) && !self.topics.iter().any(is_gone) {
             return Ok(false);
         }
-        // Aside until all is known: what an error leaves half done would not be noticed as a change later.
+        // Build the new state separately. If an error left `self` half updated, the next refresh would miss the change.
         let mut found = Self { topics: self.topics.clone(), ..Self::default() };
         found.topics.retain(|topic| !is_gone(topic) && (self.is_named(topic) || self.may_read(topic.name())));
         if self.has_rules() {
             for name in registry.names() {
-                // Names that begin with two underscores are the broker's own.
+                // Skip internal topics, whose names start with two underscores.
                 let is_theirs = !name.is_internal() && self.may_read(&name);
                 if is_theirs && self.rules.iter().any(|rule| rule(&name)) {
                     match registry.topic(&name, Want::Open, &TopicConfig::default()) {
@@ -154,10 +154,10 @@ impl Subscription {
         self.named.iter().any(|named| named.name() == topic.name().as_str())
     }
 
-    /// Refuses once every topic that was named is gone.
+    /// Checks that the subscription still has a topic or a predicate.
     ///
     /// # Errors
-    /// [`Error::TopicDeleted`].
+    /// Returns [`Error::TopicDeleted`] if there is no predicate and every named topic has been deleted.
     pub(crate) fn check_left(&self) -> Result<()> {
         if self.has_rules() || !self.topics.is_empty() {
             return Ok(());
@@ -165,32 +165,32 @@ impl Subscription {
         Err(Error::TopicDeleted { topic: self.named.iter().map(Named::name).collect::<Vec<_>>().join(", ") })
     }
 
-    /// Topics that fit a rule and cannot be opened, and why.
+    /// Returns the topics that match a predicate but cannot be opened, with their errors.
     pub(crate) fn unopened(&self) -> impl Iterator<Item = (&TopicName, &Error)> {
         self.unopened.iter()
     }
 
-    /// Those of them that were not taken before.
+    /// Removes and returns the unavailable topics that have not been reported yet.
     pub(crate) fn take_untold(&mut self) -> Vec<(TopicName, Error)> {
         std::mem::take(&mut self.untold)
     }
 
-    /// The topics that are read now.
+    /// Returns the currently subscribed topics.
     pub(crate) fn topics(&self) -> impl Iterator<Item = &Topic> {
         self.topics.iter()
     }
 
-    /// Their identities.
+    /// Returns the IDs of the subscribed topics.
     pub(crate) fn ids(&self) -> BTreeSet<TopicId> {
         self.topics.iter().map(Topic::id).collect()
     }
 
-    /// The topic of that identity, if it is read.
+    /// Returns the subscribed topic with this ID, if any.
     pub(crate) fn topic(&self, id: TopicId) -> Option<&Topic> {
         self.topics.iter().find(|topic| topic.id() == id)
     }
 
-    /// Whether a partition came into being after the consumer.
+    /// Returns whether the partition joined the subscription after the consumer was created.
     pub(crate) fn is_younger(&self, (topic, partition): TopicIdPartition) -> bool {
         let was_there = |shape: &Vec<(TopicId, PartitionId)>| {
             shape.iter().any(|(known, partitions)| *known == topic && partition < *partitions)
@@ -198,14 +198,14 @@ impl Subscription {
         self.first_shape.as_ref().is_some_and(|shape| !was_there(shape))
     }
 
-    /// How many topics come before it.
+    /// Returns the topic's index in subscription order.
     pub(crate) fn rank(&self, id: TopicId) -> usize {
         self.topics.iter().take_while(|topic| topic.id() != id).count()
     }
 }
 
 impl Named {
-    /// The topic's name.
+    /// Returns the topic's name.
     pub(crate) fn name(&self) -> &str {
         match self {
             Self::Name(name) => name,
@@ -214,11 +214,11 @@ impl Named {
     }
 }
 
-/// Whether a name fits a pattern in which `*` stands for any characters and `?` for one.
+/// Returns whether `name` matches a glob pattern, where `*` matches any sequence of characters and `?` matches one.
 pub(crate) fn fits(pattern: &str, name: &str) -> bool {
     let (pattern, name) = (pattern.as_bytes(), name.as_bytes());
     let (mut at, mut next) = (0, 0);
-    // Where to go on if what follows the last `*` does not fit: one character further.
+    // Backtracking point: after a mismatch, the last `*` consumes one more character.
     let mut star = None;
     while next < name.len() {
         match pattern.get(at) {
@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pattern_fits_as_a_shell_would_have_it() {
+    fn glob_pattern_matches_like_a_shell() {
         for (pattern, name, expected) in [
             ("orders.*", "orders.eu", true),
             ("orders.*", "orders.", true),

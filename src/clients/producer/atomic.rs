@@ -1,4 +1,5 @@
-//! An atomic batch: records for several partitions, stored all or not at all. [`parcel`](crate::broker::partition::atomic_batch) has the rules.
+//! Atomic batches: records for several partitions that are stored all or nothing. See
+//! [`atomic_batch`](crate::broker::partition::atomic_batch) for the invariants.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,16 +17,17 @@ use crate::common::record::{OwnedRecord, Record, SendError};
 use crate::common::types::{PartitionId, TopicId, TopicPartition};
 use crate::platform::time::Deadline;
 
-/// Records for several partitions and topics of a cluster that are stored all or not at all, whoever crashes.
+/// A set of records for several partitions and topics of a cluster that is stored all or nothing, even if a node
+/// crashes.
 ///
-/// It is [sent](Self::send) by itself, or [with a consumer's commit](crate::Batch::commit_with). Its topics are created with
-/// [`atomic_batches`](crate::TopicBuilder::atomic_batches). It holds up to 4 MiB; dropping it sends nothing.
-/// [What readers see](crate::docs::cluster#atomic-batches).
+/// [Send](Self::send) it on its own, or [together with a consumer's commit](crate::Batch::commit_with). Its topics must
+/// have been created with [`atomic_batches`](crate::TopicBuilder::atomic_batches). A batch holds up to 4 MiB, and
+/// dropping it sends nothing. The [cluster guide](crate::docs::cluster#atomic-batches) describes what consumers see.
 ///
 /// ```
-/// use headwater::{AtomicBatch, Broker, Cluster, Error, Record};
+/// use headwater::{AtomicBatch, Broker, ClusterConfig, Error, Record};
 /// # fn main() -> headwater::Result<()> {
-/// let broker = Broker::builder().in_memory().cluster(Cluster::new("a", "127.0.0.1:0").insecure()).open()?;
+/// let broker = Broker::builder().in_memory().cluster(ClusterConfig::new("a", "127.0.0.1:0").insecure()).open()?;
 /// let mut accounts = broker.topic("accounts").partitions(4).atomic_batches().create()?.producer()?;
 /// let mut clicks = broker.topic("clicks").create()?.producer()?;
 ///
@@ -42,35 +44,40 @@ use crate::platform::time::Deadline;
 #[doc(alias = "transaction")]
 #[must_use = "an atomic batch does nothing until it is sent"]
 pub struct AtomicBatch {
-    /// All of one broker.
+    /// The topics that the batch writes to. They all belong to one broker.
     topics: BTreeMap<TopicId, Topic>,
-    /// Those that take no more; each partition's in their order.
+    /// Sealed partition batches, in order within each partition.
     parcels: Vec<Parcel>,
-    /// Each partition's last batch.
+    /// The batch that is still being filled for each partition.
     open: BTreeMap<Place, BatchBuilder>,
-    /// What all take, as encoded.
+    /// The total encoded size of all batches.
     bytes: usize,
 }
 
-/// What a broker says that is alone.
+/// The error for an atomic batch on a standalone broker.
 pub(crate) const NO_CLUSTER: Error =
-    Error::NoCluster { what: "an atomic batch", way_out: "a cluster of one node will do" };
+    Error::NoCluster { what: "an atomic batch", way_out: "a single-node cluster is enough" };
 
 impl AtomicBatch {
-    /// One without records.
+    /// Creates an empty atomic batch.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Copies a record in, for the producer's topic, and says to which partition it will go.
+    /// Copies a record into the batch, addressed to `producer`'s topic. Returns the partition that it will be written
+    /// to.
     ///
-    /// The producer's partitioner, permission and quota count, now. Records keep their order within each partition; what
-    /// the producer has under way by [`send_nowait`](Producer::send_nowait) may come before or behind them.
+    /// The producer's partitioner, permissions and quota are applied during this call. Pushed records keep their order
+    /// within each partition, but are not ordered relative to records in flight from
+    /// [`send_nowait`](Producer::send_nowait).
     ///
     /// # Errors
-    /// [`SendError`] gives the record back, and those before it stay: [`Error::NoCluster`], [`Error::NotAtomic`];
-    /// [`Error::InvalidRecord`] if the batch is full, or was begun with a producer of another broker; and as
-    /// [`Producer::send_nowait`].
+    /// [`SendError`] contains the record and the cause. Records pushed earlier stay in the batch.
+    ///
+    /// - [`Error::NoCluster`] on a standalone broker.
+    /// - [`Error::NotAtomic`] if the topic was not created with atomic batches enabled.
+    /// - [`Error::InvalidRecord`] if the batch is full, or already has records for another broker.
+    /// - The errors of [`Producer::send_nowait`].
     pub fn push<'a>(&mut self, producer: &mut Producer, record: Record<'a>) -> Result<PartitionId, SendError<'a>> {
         self.try_push(producer, &record).map_err(|error| SendError::new(record, error))
     }
@@ -78,7 +85,7 @@ impl AtomicBatch {
     fn try_push(&mut self, producer: &mut Producer, record: &Record<'_>) -> Result<PartitionId> {
         let id = producer.topic.id();
         if !self.topics.contains_key(&id) {
-            // Records without a key stay together within a batch, and go elsewhere in the next.
+            // Records without a key share one partition within an atomic batch. The next batch uses the next partition.
             producer.unstick();
         }
         let topic = &producer.topic;
@@ -94,7 +101,7 @@ impl AtomicBatch {
         }
         if self.bytes + size > ATOMIC_BYTES_MAX {
             let what = format!(
-                "an atomic batch takes {ATOMIC_BYTES_MAX} bytes, and has no room for {size} more; do less at a time"
+                "adding {size} bytes would exceed the atomic batch limit of {ATOMIC_BYTES_MAX} bytes; use smaller batches"
             );
             return Err(Error::InvalidRecord { what });
         }
@@ -112,21 +119,25 @@ impl AtomicBatch {
         Ok(partition)
     }
 
-    /// Sends all records, and waits until they are on the disks of most nodes. Without any it does nothing.
+    /// Sends all records atomically and blocks until a quorum of nodes has them on disk. Does nothing if the batch is
+    /// empty.
     ///
     /// # Errors
-    /// [`AtomicBatchError`] gives the records back. With [`Error::TopicDeleted`] none is stored. With [`Error::Timeout`], or
-    /// where the broker ends meanwhile, all may be stored yet, or none: look before you send them again.
+    /// [`AtomicBatchError`] contains the records and the cause. After [`Error::TopicDeleted`], no record was stored.
+    /// After [`Error::Timeout`] or a broker shutdown, the outcome is unknown: either all records are stored or none.
+    /// Check the log before you resend them.
     pub fn send(mut self) -> Result<(), AtomicBatchError> {
         let Some(sent) = self.submit().map_err(|error| self.refused(error))? else { return Ok(()) };
-        let end = sent.done().wait(Deadline::never(), || sent.end()).expect("there is no deadline");
+        let end =
+            sent.done().wait(Deadline::never(), || sent.end()).expect("a wait without a deadline cannot time out");
         end.map(drop).map_err(|error| self.refused(error))
     }
 
-    /// As [`send`](Self::send), for tasks. Cancelling it leaves all records stored, or none.
+    /// Sends the batch asynchronously; see [`send`](Self::send). If the future is cancelled, either all records are
+    /// stored or none.
     ///
     /// # Errors
-    /// As [`send`](Self::send).
+    /// Returns the same errors as [`send`](Self::send).
     pub async fn send_async(mut self) -> Result<(), AtomicBatchError> {
         let Some(sent) = self.submit().map_err(|error| self.refused(error))? else { return Ok(()) };
         sent.done().until(|| sent.end()).await.map(drop).map_err(|error| self.refused(error))
@@ -143,10 +154,11 @@ impl AtomicBatch {
         Ok(Some(completion))
     }
 
-    /// All that it holds, to be sent by a broker. The bytes are shared, not copied.
+    /// Seals and returns the partition batches, to be sent through the broker `home`. The bytes are shared, not copied.
     ///
     /// # Errors
-    /// [`Error::InvalidRecord`] if it is another broker's; [`Error::TopicDeleted`], [`Error::Closed`].
+    /// Returns [`Error::InvalidRecord`] if the batch belongs to another broker, [`Error::TopicDeleted`] or
+    /// [`Error::Closed`].
     pub(crate) fn parcels_for(&mut self, home: &Arc<Home>) -> Result<Vec<Parcel>> {
         self.check_home(home)?;
         self.topics.values().try_for_each(Topic::check_open)?;
@@ -154,13 +166,13 @@ impl AtomicBatch {
         Ok(self.parcels.clone())
     }
 
-    /// Its records, on their way back.
+    /// Builds the error that returns this batch's records to the caller.
     pub(crate) fn refused(&mut self, error: Error) -> AtomicBatchError {
         self.seal();
         let mut records = Vec::new();
         for Parcel { place: (topic, partition), batch, .. } in &self.parcels {
             let name = TopicPartition { topic: self.topics[topic].name().clone(), partition: *partition };
-            let batch = BatchView::parse(batch).expect("it was encoded here");
+            let batch = BatchView::parse(batch).expect("a batch encoded by this module is valid");
             records.extend(batch.records().flatten().map(|record| (name.clone(), record.to_owned_record())));
         }
         AtomicBatchError { records, error: Box::new(error) }
@@ -175,7 +187,8 @@ impl AtomicBatch {
         if self.topics.values().next().is_none_or(|topic| Arc::ptr_eq(topic.home(), home)) {
             return Ok(());
         }
-        let what = "this atomic batch is another broker's: take its producers and its consumer from one `Broker`";
+        let what =
+            "this atomic batch belongs to another broker; create its producers and its consumer from the same `Broker`";
         Err(Error::InvalidRecord { what: what.into() })
     }
 }
@@ -187,13 +200,13 @@ impl fmt::Debug for AtomicBatch {
     }
 }
 
-/// An [`AtomicBatch`] was not acked.
+/// The error for an [`AtomicBatch`] that was not acknowledged.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("an atomic batch of {} records was not acked: {error}", records.len())]
 pub struct AtomicBatchError {
-    /// All its records, and where each was to go; in their order within each partition.
+    /// All records of the batch with their target partitions, in order within each partition.
     pub records: Vec<(TopicPartition, OwnedRecord)>,
-    /// Why.
+    /// The cause of the failure.
     #[source]
     pub error: Box<Error>,
 }

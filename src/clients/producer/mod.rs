@@ -1,4 +1,4 @@
-//! Sending: one record and wait, one and go on, or many at once; each exactly once, or only behind a certain offset.
+//! The producer: blocking, non-blocking, batch, idempotent and conditional sends.
 
 pub(crate) mod partitioner;
 pub(crate) mod accumulator;
@@ -28,22 +28,22 @@ use crate::common::record::{Record, SendError};
 use crate::common::types::{Offset, PartitionId};
 use crate::platform::time::Deadline;
 
-/// Where a record has come to lie.
+/// The partition and offset at which a record was appended.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RecordMetadata {
-    /// The partition.
+    /// The partition that holds the record.
     pub partition: PartitionId,
-    /// The offset in it.
+    /// The record's offset in the partition.
     pub offset: Offset,
 }
 
 /// Sends records to a topic.
 ///
-/// Records of one producer to one partition keep their order, whichever of the ways to send they took. A clone is
-/// cheap, collects batches of its own, and is how several threads send: each takes one.
+/// Records that one producer sends to one partition keep their order, whichever send methods are used. To send from
+/// several threads, give each thread a clone. Cloning is cheap, and each clone accumulates its own batches.
 ///
-/// Dropping a producer never blocks: what [`send_nowait`](Self::send_nowait) took is appended, nothing waits for the
-/// disk.
+/// Dropping a producer never blocks. Records accepted by [`send_nowait`](Self::send_nowait) are still appended, but the
+/// drop does not wait for an fsync.
 ///
 /// ```
 /// use headwater::{Broker, Record};
@@ -62,28 +62,30 @@ pub struct RecordMetadata {
 /// ```
 pub struct Producer {
     topic: Topic,
-    /// To write to the topic.
+    /// Cached authorization to write to the topic.
     permit: Permit,
     meter: Meter,
     on_throttle: OnThrottle,
     partitioner: Arc<dyn Partitioner>,
     collecting: Collecting,
-    /// By partition, made when first needed.
+    /// One accumulator per partition, created on first use.
     accumulators: Vec<Option<Arc<Accumulator>>>,
-    /// Where records without a key go for now.
+    /// The current partition for records without a key (sticky partitioning).
     sticky: PartitionId,
 }
 
 impl Topic {
-    /// A producer with the defaults: [`Acks::Synced`], a linger of 5 ms, batches of 64 KiB, [`KeyPartitioner`].
+    /// Creates a producer with the default settings: [`Acks::Synced`], a linger of 5 ms, 64 KiB batches and
+    /// [`KeyPartitioner`].
     ///
     /// # Errors
-    /// [`Error::Denied`]; [`Error::Closed`] once the broker is closed.
+    /// Returns [`Error::Denied`] if the caller may not write to the topic, and [`Error::Closed`] if the broker is
+    /// closed.
     pub fn producer(&self) -> Result<Producer> {
         self.producer_builder().build()
     }
 
-    /// A producer to be set up.
+    /// Returns a builder for a producer with custom settings.
     pub fn producer_builder(&self) -> ProducerBuilder {
         ProducerBuilder {
             topic: self.clone(),
@@ -96,7 +98,7 @@ impl Topic {
     }
 }
 
-/// Sets up a [`Producer`].
+/// A builder for a [`Producer`].
 ///
 /// ```
 /// use headwater::{Acks, Broker, Record};
@@ -121,54 +123,59 @@ pub struct ProducerBuilder {
 }
 
 impl ProducerBuilder {
-    /// When a send counts as done. Default: [`Acks::Synced`].
+    /// Sets how durable a record must be before its send is acknowledged. Default: [`Acks::Synced`].
     pub fn acks(mut self, acks: Acks) -> Self {
         self.acks = acks;
         self
     }
 
-    /// How long [`send_nowait`](Producer::send_nowait) may hold a record back to send more with it. Default: 5 ms;
-    /// zero sends each at once. Whoever waits for a ticket, flushes or sends otherwise ends the holding back.
+    /// Sets how long [`send_nowait`](Producer::send_nowait) may delay a record to batch it with later ones. Default: 5
+    /// ms. Zero sends each record immediately.
+    ///
+    /// The batch is sent earlier if you wait for one of its [`SendFuture`]s, flush, or use another send method on its
+    /// partition.
     #[doc(alias = "linger.ms")]
     pub fn linger(mut self, linger: Duration) -> Self {
         self.linger = linger;
         self
     }
 
-    /// The size of a batch that is sent without waiting for more, in bytes. At least 512, and no more than the topic's
-    /// `max_message_bytes`, which counts where more is asked for; default 64 KiB.
+    /// Sets the size in bytes at which a batch is sent without waiting for the linger time. Must be at least 512, and
+    /// is capped at the topic's `max_message_bytes`. Default: 64 KiB.
     #[doc(alias = "batch.size")]
     pub fn batch_bytes(mut self, bytes: u32) -> Self {
         self.batch_bytes = bytes;
         self
     }
 
-    /// Who chooses partitions. Default: [`KeyPartitioner`].
+    /// Sets the partitioner for records that do not specify a partition. Default: [`KeyPartitioner`].
     #[doc(alias = "partitioner.class")]
     pub fn partitioner(mut self, partitioner: impl Partitioner) -> Self {
         self.partitioner = Arc::new(partitioner);
         self
     }
 
-    /// What happens once the producer, or the topic, has used up its [quota](crate::Broker::quotas). Default:
-    /// [`OnThrottle::Wait`].
+    /// Sets whether a send blocks or fails when the producer or the topic exceeds its [quota](crate::Broker::quotas).
+    /// Default: [`OnThrottle::Wait`].
     pub fn on_throttle(mut self, on_throttle: OnThrottle) -> Self {
         self.on_throttle = on_throttle;
         self
     }
 
-    /// Makes the producer.
+    /// Creates the producer.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] for a batch size outside its limits, [`Error::Denied`], [`Error::Closed`] once the
-    /// broker is closed; [`Error::NoCluster`] for [`Acks::Replicated`] without one.
+    /// - [`Error::InvalidConfig`] if the batch size is below 512 bytes.
+    /// - [`Error::Denied`] if the caller may not write to the topic.
+    /// - [`Error::NoCluster`] if [`Acks::Replicated`] is used on a standalone broker.
+    /// - [`Error::Closed`] if the broker is closed.
     pub fn build(self) -> Result<Producer> {
         const BATCH_BYTES_MIN: u32 = 512;
         if self.batch_bytes < BATCH_BYTES_MIN {
             return Err(Error::InvalidConfig {
                 setting: "batch.size",
                 value: self.batch_bytes.to_string(),
-                limit: format!("at least {BATCH_BYTES_MIN} is allowed"),
+                limit: format!("it must be at least {BATCH_BYTES_MIN}"),
             });
         }
         let home = self.topic.home();
@@ -184,7 +191,7 @@ impl ProducerBuilder {
             allows_threads: home.fs.allows_threads(),
         };
         let partitions = self.topic.partition_count();
-        // Producers begin at different partitions, so that many short-lived ones do not all fill the first.
+        // Start at a random partition, so that many short-lived producers do not all write to partition 0.
         let sticky = (home.fs.random() % u64::from(partitions)) as PartitionId;
         let accumulators = vec![None; partitions as usize];
         let meter = self.topic.meter(Measure::Produce);
@@ -194,13 +201,19 @@ impl ProducerBuilder {
 }
 
 impl Producer {
-    /// Sends one record and waits until it is as safe as the acks say.
+    /// Sends one record and blocks until it is as durable as the producer's [`acks`](ProducerBuilder::acks) require.
+    /// Returns its partition and offset.
     ///
     /// # Errors
-    /// [`SendError`] gives the record back with the reason, [`Error::Denied`] among them as soon as the producer may no
-    /// longer write, and [`Error::Throttled`] if it is not to [wait](ProducerBuilder::on_throttle) for its quota. With
-    /// [`Error::Fenced`] the record may be in the log all the same: it was appended, and the sync failed. The same
-    /// holds for [`Error::StorageFull`] and [`Error::Io`] if it is the sync that lacks space or a file descriptor.
+    /// [`SendError`] contains the record and the cause. Causes include:
+    ///
+    /// - [`Error::Denied`] if the producer has lost permission to write.
+    /// - [`Error::Throttled`] if the quota is exceeded and the producer is configured not to
+    ///   [wait](ProducerBuilder::on_throttle).
+    /// - [`Error::Fenced`] if the partition has failed. The record may be in the log anyway, if the append succeeded
+    ///   and the fsync failed.
+    /// - [`Error::StorageFull`] or [`Error::Io`]. The record may be in the log anyway, if it was the fsync that ran out
+    ///   of space or file descriptors.
     pub fn send<'a>(&mut self, record: Record<'a>) -> Result<RecordMetadata, SendError<'a>> {
         let acks = self.collecting.acks;
         let sent = self.choose(&record).and_then(|partition| {
@@ -216,16 +229,17 @@ impl Producer {
         sent.map_err(|error| SendError::new(record, error))
     }
 
-    /// Takes one record to be sent with others, and returns at once with a ticket for it.
+    /// Adds a record to the current batch and returns a [`SendFuture`] without waiting for the acknowledgement.
     ///
-    /// The batch is sent when it is full, when its linger has passed, when somebody waits for one of its tickets, and
-    /// before anything else this producer sends to the same partition. A full queue makes this call append by itself:
-    /// it slows down to what the partition takes, and never drops.
+    /// The batch is sent when it is full, when its linger time expires, when you wait for one of its futures, or before
+    /// this producer sends to the same partition by another method. If the partition's queue is full, this call
+    /// performs the append itself. That slows the caller to the partition's speed (backpressure), and no record is
+    /// dropped.
     ///
-    /// This is also the way to send from a task: `producer.send_nowait(record)?.await`.
+    /// To send from async code, use `producer.send_nowait(record)?.await`.
     ///
     /// # Errors
-    /// [`SendError`] gives the record back if it cannot be taken. What happens to it later the ticket tells.
+    /// [`SendError`] contains the record if it is rejected immediately. The future reports later failures.
     pub fn send_nowait<'a>(&mut self, record: Record<'a>) -> Result<Ticket, SendError<'a>> {
         let acks = self.collecting.acks;
         let taken = self.choose(&record).and_then(|partition| {
@@ -240,17 +254,21 @@ impl Producer {
         taken.map_err(|error| SendError::new(record, error))
     }
 
-    /// Sends many records at once and waits until they are as safe as the acks say. The result is in their order.
+    /// Sends several records and blocks until they are as durable as the producer's [`acks`](ProducerBuilder::acks)
+    /// require. Returns their partitions and offsets in input order.
     ///
-    /// Each partition gets its records as one batch, or as few as fit `max_message_bytes`; a batch is in the log
-    /// whole or not at all, also after a crash.
+    /// The records for each partition are written as one batch, or as few batches as `max_message_bytes` allows. Each
+    /// batch is appended atomically, even across a crash.
     ///
     /// # Errors
-    /// [`SendBatchError`] says which records are in the log and why the others are not.
+    /// [`SendBatchError`] lists the records that were appended and gives the error for the rest.
     pub fn send_batch(&mut self, records: &[Record<'_>]) -> Result<Vec<RecordMetadata>, SendBatchError> {
         let mut sent = vec![None; records.len()];
         match self.try_send_batch(records, &mut sent) {
-            Ok(()) => Ok(sent.into_iter().map(|metadata| metadata.expect("all were sent")).collect()),
+            Ok(()) => Ok(sent
+                .into_iter()
+                .map(|metadata| metadata.expect("every record has an offset after a successful send"))
+                .collect()),
             Err(error) => Err(SendBatchError { sent, error: Box::new(error) }),
         }
     }
@@ -260,7 +278,7 @@ impl Producer {
         let mut partitions = chosen.clone();
         partitions.sort_unstable();
         partitions.dedup();
-        // Before anything is sent: a partition that is not there refuses them all.
+        // Validate first, so that an unknown partition fails the call before any record is sent.
         partitions.iter().try_for_each(|partition| self.topic.partition(*partition).map(drop))?;
         self.pass(records)?;
         let acks = self.collecting.acks;
@@ -279,21 +297,23 @@ impl Producer {
             }
         }
         self.unstick();
-        // Those that are in the log are to be as safe as was asked for, also where others were refused.
+        // Wait for the acks of the appended records even if other records were rejected.
         ends.iter().try_for_each(|(partition, end)| partition.wait_for(acks, *end))?;
         refusal.map_or(Ok(()), Err)
     }
 
-    /// Sends one record to a partition if its log ends at `expected`, and waits until it is as safe as the acks say:
-    /// for whoever has read up to there, and decided by what was read. Of several who expect the same offset one
-    /// succeeds.
+    /// Appends one record to `partition` only if the log end offset equals `expected`. Blocks until the record is as
+    /// durable as the producer's [`acks`](ProducerBuilder::acks) require.
     ///
-    /// What [`send_nowait`](Self::send_nowait) holds back for the partition is sent before, and counts. The partition
-    /// that the record names, and the partitioner, do not.
+    /// Use this for optimistic concurrency control: read up to `expected`, make a decision, and append only if nothing
+    /// was added in the meantime. If several producers expect the same offset, only one succeeds.
+    ///
+    /// Records that [`send_nowait`](Self::send_nowait) has buffered for the partition are sent first and advance the
+    /// log end offset. The record's own partition and the partitioner are ignored.
     ///
     /// # Errors
-    /// [`SendError`] gives the record back; with [`Error::UnexpectedOffset`], which says where the log ends, nothing
-    /// was appended. Otherwise as [`send`](Self::send).
+    /// [`SendError`] contains the record and the cause. [`Error::UnexpectedOffset`] gives the actual log end offset and
+    /// means that the record was not appended. The other causes are those of [`send`](Self::send).
     ///
     /// ```
     /// # use headwater::{Broker, Error, Record};
@@ -303,7 +323,7 @@ impl Producer {
     /// let read_up_to = accounts.offsets(0)?.end;
     /// producer.send_if_next_offset(0, read_up_to, Record::new("withdraw 50"))?;
     ///
-    /// // Somebody else decided by the same state: it has to read on first.
+    /// // A second write based on the same state is rejected; the writer must read the new record first.
     /// let refused = producer.send_if_next_offset(0, read_up_to, Record::new("withdraw 60")).unwrap_err();
     /// assert!(matches!(*refused.error, Error::UnexpectedOffset { expected: 0, end: 1, .. }));
     /// # Ok(())
@@ -322,12 +342,16 @@ impl Producer {
         }
     }
 
-    /// As [`send_if_next_offset`](Self::send_if_next_offset), with many records: all of them, as one batch, which is in
-    /// the log whole or not at all, also after a crash. Returns their offsets, which begin with `expected`.
+    /// Appends `records` to `partition` as one batch, only if the log end offset equals `expected`. Returns their
+    /// offsets, which start at `expected`.
+    ///
+    /// The batch is appended atomically, even across a crash. See [`send_if_next_offset`](Self::send_if_next_offset)
+    /// for details.
     ///
     /// # Errors
-    /// As there, and [`Error::RecordTooLarge`] if they do not fit one batch of `max_message_bytes`,
-    /// [`Error::InvalidRecord`] if there is none.
+    /// - [`Error::RecordTooLarge`] if the batch would exceed `max_message_bytes`.
+    /// - [`Error::InvalidRecord`] if `records` is empty.
+    /// - The errors of [`send_if_next_offset`](Self::send_if_next_offset).
     pub fn send_batch_if_next_offset(
         &mut self,
         partition: PartitionId,
@@ -350,57 +374,63 @@ impl Producer {
         Ok(base)
     }
 
-    /// Sends what is held back and waits until everything sent so far is as safe as the acks say.
+    /// Sends all buffered records and blocks until every record sent so far is as durable as the producer's
+    /// [`acks`](ProducerBuilder::acks) require.
     ///
     /// # Errors
-    /// The first error since the last flush that a `send_nowait` met later, if any.
+    /// Returns the first error since the last flush that affected a record accepted by
+    /// [`send_nowait`](Self::send_nowait).
     pub fn flush(&mut self) -> Result<()> {
         self.flush_until(Deadline::never(), Duration::MAX)
     }
 
-    /// As [`flush`](Self::flush), waiting at most so long for being appended; the sync takes as long as the disk.
+    /// Flushes like [`flush`](Self::flush), but waits at most `timeout` for the records to be appended. The timeout
+    /// does not apply to the fsync that follows.
     ///
     /// # Errors
-    /// [`Error::Timeout`], and as [`flush`](Self::flush).
+    /// Returns [`Error::Timeout`] if the timeout expires, and the errors of [`flush`](Self::flush).
     pub fn flush_timeout(&mut self, timeout: Duration) -> Result<()> {
         self.flush_until(Deadline::after(timeout), timeout)
     }
 
     fn flush_until(&mut self, deadline: Deadline, timeout: Duration) -> Result<()> {
-        // All are sent before any is waited for: their syncs then run one after the other on full batches.
+        // Submit every batch before waiting for any, so that each partition's fsync covers all of its records.
         self.accumulators.iter().flatten().for_each(|accumulator| accumulator.submit_now());
         let flushed: Vec<_> =
             self.accumulators.iter().flatten().map(|accumulator| accumulator.flush(deadline, timeout)).collect();
         flushed.into_iter().collect()
     }
 
-    /// As [`flush`](Self::flush), for tasks. Cancel-safe: what was sent stays sent.
+    /// Flushes asynchronously; see [`flush`](Self::flush). This method is cancel-safe: cancelling it does not withdraw
+    /// any record.
     ///
     /// # Errors
-    /// As [`flush`](Self::flush).
+    /// Returns the same errors as [`flush`](Self::flush).
     pub async fn flush_async(&mut self) -> Result<()> {
         let receipts: Vec<_> = self.accumulators.iter().flatten().flat_map(|all| all.receipts()).collect();
         for receipt in receipts {
-            // Told below, in order.
+            // `flush_until` below reports the errors in order.
             let _ = Ticket::new(receipt).await;
         }
         self.flush_until(Deadline::never(), Duration::MAX)
     }
 
-    /// Flushes within `timeout` and ends the producer. Dropping it does the same without waiting.
+    /// Flushes with a timeout and closes the producer. Dropping a producer also sends its buffered records, but does
+    /// not wait for them.
     ///
     /// # Errors
-    /// As [`flush_timeout`](Self::flush_timeout).
+    /// Returns the same errors as [`flush_timeout`](Self::flush_timeout).
     pub fn close(mut self, timeout: Duration) -> Result<()> {
         self.flush_timeout(timeout)
     }
 
-    /// The topic.
+    /// Returns the topic that this producer writes to.
     pub fn topic(&self) -> &Topic {
         &self.topic
     }
 
-    /// The partition of a record: its own wish, the partitioner's word, or the one that is being filled.
+    /// Validates a record and chooses its partition: the record's explicit partition, else the partitioner's choice,
+    /// else the sticky partition.
     fn choose(&self, record: &Record<'_>) -> Result<PartitionId> {
         self.permit.check()?;
         self.topic.check_open()?;
@@ -412,13 +442,13 @@ impl Producer {
         Ok(chosen.unwrap_or(self.sticky))
     }
 
-    /// Counts records that are to be sent, as soon as the quotas allow it.
+    /// Charges the records to the produce quota. If throttled, blocks or fails according to `on_throttle`.
     fn pass(&mut self, records: &[Record<'_>]) -> Result<()> {
         let Self { topic, meter, on_throttle, .. } = self;
         meter.pass(|| records.iter().map(encoded_len).sum(), *on_throttle, || topic.check_open())
     }
 
-    /// Has records without a key go to the next partition.
+    /// Switches to the next sticky partition for records without a key.
     fn unstick(&mut self) {
         self.sticky = (self.sticky + 1) % self.topic.partition_count();
     }
@@ -437,14 +467,14 @@ impl Producer {
     }
 }
 
-/// Some of many records were refused.
+/// The error from [`Producer::send_batch`]. Some of the records may have been appended.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{} of {} records were not sent: {error}", sent.iter().filter(|sent| sent.is_none()).count(), sent.len())]
 pub struct SendBatchError {
-    /// For each record, in order, where it lies; `None` for those that are not in the log. After
-    /// [`Error::Fenced`] those that are may not be on the disk.
+    /// The partition and offset of each record, in input order, or `None` if the record was not appended. After
+    /// [`Error::Fenced`], appended records may not be on disk.
     pub sent: Vec<Option<RecordMetadata>>,
-    /// Why the others were refused.
+    /// The error that stopped the send.
     #[source]
     pub error: Box<Error>,
 }
@@ -456,14 +486,14 @@ impl From<SendBatchError> for Error {
 }
 
 impl Drop for Producer {
-    /// What was taken is appended, also while tickets are out. Nothing waits for the disk here.
+    /// Submits the buffered records, even if their `SendFuture`s are still alive. Does not wait for an fsync.
     fn drop(&mut self) {
         self.accumulators.iter().flatten().for_each(|accumulator| accumulator.submit_now());
     }
 }
 
 impl Clone for Producer {
-    /// A producer with the same settings and batches of its own.
+    /// Creates a producer with the same settings and its own, empty batches.
     fn clone(&self) -> Self {
         Self {
             topic: self.topic.clone(),

@@ -1,4 +1,4 @@
-//! Which partition a record goes to: by its key, as Kafka's clients do it, or as the program says.
+//! Partitioning: by key hash, compatible with Kafka's Java client, or by a custom partitioner.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -7,15 +7,15 @@ use crate::common::error::{Error, Result};
 use crate::common::record::Record;
 use crate::common::types::{PartitionId, TopicName};
 
-/// Chooses the partition of a record that does not name one itself.
+/// Chooses the partition for a record that does not specify one.
 ///
-/// Called once for every such record, on the sending thread and before anything is encoded; it must be quick and
-/// must not send. If it panics, the record is refused with `Error::Panicked` and nothing has changed.
+/// The producer calls it once per record, on the sending thread, before encoding. It must be fast and must not send
+/// records. If it panics, the send fails with `Error::Panicked` and has no effect.
 ///
 /// ```
 /// use headwater::{KeyPartitioner, PartitionId, Partitioner, Record, TopicName};
 ///
-/// /// Partition 0 is kept for urgent records; keys share the rest.
+/// /// Partition 0 is reserved for urgent records; keys share the rest.
 /// #[derive(Debug)]
 /// struct UrgentFirst;
 ///
@@ -33,24 +33,25 @@ use crate::common::types::{PartitionId, TopicName};
 /// assert_eq!(UrgentFirst.partition(&topic, &urgent, 8), Some(0));
 /// let keyed = Record::new(b"paid").key(b"customer-9");
 /// assert_ne!(UrgentFirst.partition(&topic, &keyed, 8), Some(0));
-/// // No opinion on a record without a key: the producer decides.
+/// // For a record without a key, the producer chooses the partition.
 /// assert_eq!(UrgentFirst.partition(&topic, &Record::new(b"paid"), 8), None);
 /// # Ok::<(), headwater::Error>(())
 /// ```
 #[doc(alias = "partitioner.class")]
 pub trait Partitioner: Send + Sync + fmt::Debug + 'static {
-    /// The partition for `record`, out of `0..partitions`; `partitions` is at least 1.
+    /// Returns the partition for `record`, in `0..partitions`. `partitions` is at least 1.
     ///
-    /// `None` is no opinion: the producer then stays with one partition for as long as it fills a batch, which
-    /// spreads records evenly and keeps batches large. An answer that is not below `partitions` refuses the record
-    /// with `Error::UnknownPartition`.
+    /// Return `None` to use sticky partitioning: the producer fills a batch for one partition and then moves to the
+    /// next, which spreads records evenly and keeps batches large. An out-of-range result fails the send with
+    /// `Error::UnknownPartition`.
     fn partition(&self, topic: &TopicName, record: &Record<'_>, partitions: u32) -> Option<PartitionId>;
 }
 
-/// Asks a partitioner: a stranger's code. What it holds is its own, and nothing of ours has changed yet.
+/// Calls a partitioner and catches its panics. This is unwind-safe: the partitioner owns its state, and the producer
+/// has not changed anything yet.
 ///
 /// # Errors
-/// [`Error::Panicked`].
+/// Returns [`Error::Panicked`] if the partitioner panics.
 pub(crate) fn ask(
     partitioner: &dyn Partitioner,
     topic: &TopicName,
@@ -62,11 +63,12 @@ pub(crate) fn ask(
     catch_unwind(AssertUnwindSafe(ask)).map_err(|_| Error::Panicked { what: "the partitioner" })
 }
 
-/// The default: records of one key go to one partition, and the producer decides on those without.
+/// The default partitioner. Records with the same key go to the same partition, and records without a key use sticky
+/// partitioning.
 ///
-/// The partition is the one that Kafka's Java client computes from the same key (murmur2, its sign bit dropped,
-/// modulo the number of partitions), so that all clients of a topic agree. An empty key is a key. More partitions
-/// mean another partition for most keys.
+/// It computes the same partition as Kafka's Java client (murmur2 of the key with the sign bit cleared, modulo the
+/// partition count), so native and Java producers agree. An empty key is hashed like any other key. Adding partitions
+/// changes the partition of most keys.
 ///
 /// ```
 /// use headwater::{KeyPartitioner, Partitioner, Record, TopicName};
@@ -92,7 +94,7 @@ pub(crate) fn murmur2(bytes: &[u8]) -> i32 {
     const M: u32 = 0x5bd1_e995;
 
     let (words, tail) = bytes.as_chunks::<4>();
-    // Java's lengths are 32 bits wide; a longer key cannot be sent.
+    // Java's lengths are 32 bits wide. A longer key cannot be sent, so the cast is lossless.
     let mut hash = SEED ^ bytes.len() as u32;
     for &word in words {
         let mut word = u32::from_le_bytes(word).wrapping_mul(M);
@@ -132,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_goes_where_the_java_client_sends_it_and_a_negative_hash_stays_in_range() {
+    fn key_partition_matches_java_client_including_negative_hashes() {
         let topic = TopicName::new("orders").expect("a good name");
         let partition_of = |key: &[u8], n| KeyPartitioner.partition(&topic, &Record::new(b"").key(key), n);
         // UtilsTest and kafkautil: the hashes above without their sign bit.

@@ -1,4 +1,4 @@
-//! The receipt for a record that was taken and is on its way: to be waited for, awaited, or dropped.
+//! The future of a record sent with `send_nowait`. It can be waited for, awaited or dropped.
 
 use std::fmt;
 use std::future::Future;
@@ -18,21 +18,21 @@ use crate::log::until_durable::UntilDurable;
 use crate::platform::time::Deadline;
 use crate::ring::{Notify, Waiting};
 
-/// A record's receipt from [`send_nowait`](crate::Producer::send_nowait).
+/// The pending result of [`send_nowait`](crate::Producer::send_nowait).
 ///
-/// [`wait`](Self::wait) for it on a thread or `.await` it in a task of any runtime: both give the record's offset once
-/// the producer's acks are fulfilled. Whoever waits has the batch sent at once, without regard to linger. Dropping a
-/// ticket does not take the record back; an error that nobody sees in a ticket is told by the next
-/// [`flush`](crate::Producer::flush).
-#[must_use = "a ticket says whether the record was taken; if that does not matter, `drop` it"]
+/// Call [`wait`](Self::wait) to block, or `.await` it on any async runtime. Both return the record's offset once the
+/// producer's acks are satisfied. Waiting sends the record's batch immediately, regardless of the linger time.
+///
+/// Dropping the future does not cancel the send. The next [`flush`](crate::Producer::flush) reports any error.
+#[must_use = "this future reports whether the send succeeded; wait for it, or `drop` it to ignore the result"]
 pub struct Ticket {
     receipt: Receipt,
-    /// For tasks; `None` until first polled.
+    /// The async wait for the append. `None` until the future is first polled.
     appended: Option<Waiting<Done>>,
     durable: Option<UntilDurable>,
 }
 
-/// Leads to the news of a batch.
+/// An adapter that dereferences a batch's completion to its notifier.
 struct Done(Arc<Completion>);
 
 impl Deref for Done {
@@ -48,25 +48,26 @@ impl Ticket {
         Self { receipt, appended: None, durable: None }
     }
 
-    /// Waits until the record is as safe as the producer's acks say, and returns its offset.
+    /// Blocks until the record is as durable as the producer's acks require, and returns its offset.
     ///
     /// # Errors
-    /// [`TicketError`] with the record, if its batch was refused; without it, if it was appended and the sync failed.
+    /// [`DeliveryError`] contains the record if its batch was rejected. It contains no record if the append succeeded
+    /// and the fsync failed.
     pub fn wait(self) -> Result<Offset, TicketError> {
-        self.receipt.wait(Deadline::never()).expect("without a deadline there is an answer")
+        self.receipt.wait(Deadline::never()).expect("a wait without a deadline cannot time out")
     }
 
-    /// As [`wait`](Self::wait), for at most so long; the ticket comes back if that was not enough.
-    ///
-    /// The time holds for being appended. The sync that may follow takes as long as the disk takes.
+    /// Blocks like [`wait`](Self::wait), but waits at most `timeout` for the record to be appended. The timeout does
+    /// not apply to the fsync that may follow.
     ///
     /// # Errors
-    /// `Err` with the ticket if the time has passed, and within `Ok` as [`wait`](Self::wait).
+    /// On timeout, the outer `Err` returns this future so that you can wait again. The inner result is that of
+    /// [`wait`](Self::wait).
     pub fn wait_timeout(self, timeout: Duration) -> Result<Result<Offset, TicketError>, Self> {
         self.receipt.wait(Deadline::after(timeout)).ok_or(self)
     }
 
-    /// The partition the record goes to.
+    /// Returns the partition that the record is sent to.
     pub fn partition(&self) -> crate::common::types::PartitionId {
         self.receipt.accumulator.partition().name().partition
     }
@@ -83,7 +84,8 @@ impl Receipt {
     }
 }
 
-/// The record is in the log and may or may not be on the disk: it does not come back, or it might be there twice.
+/// Builds the error for a failed fsync. The record is already in the log, so the error omits it: resending could create
+/// a duplicate.
 fn not_durable(error: Error) -> TicketError {
     TicketError { record: None, error: Box::new(error) }
 }
@@ -91,7 +93,7 @@ fn not_durable(error: Error) -> TicketError {
 impl Future for Ticket {
     type Output = Result<Offset, TicketError>;
 
-    /// Cancel-safe: a ticket that is dropped while pending takes nothing back and wakes nobody for nothing.
+    /// Polls for the acknowledgement. Dropping a pending future does not cancel the send, and unregisters its waker.
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { receipt, appended, durable } = self.get_mut();
         receipt.accumulator.submit_if_holding(&receipt.completion);
