@@ -1,10 +1,10 @@
-//! What the client of a request may do, in Kafka's numbers.
+//! Authorization checks for request handlers, reported as Kafka error codes and operation bit fields.
 
 use crate::broker::auth::resource::{Operation, Resource, ResourceKind};
 use crate::kafka::context::Session;
 use crate::kafka::protocol::error_code;
 
-/// What Kafka tells of for each kind of resource.
+/// Operations that Kafka reports in a topic's `authorized_operations` field.
 const FOR_TOPIC: &[Operation] = &[
     Operation::Read,
     Operation::Write,
@@ -25,13 +25,13 @@ const FOR_CLUSTER: &[Operation] = &[
     Operation::AlterConfigs,
     Operation::IdempotentWrite,
 ];
-/// Nobody has asked.
+/// Kafka's value for `authorized_operations` when the client did not request it.
 const UNSAID: i32 = i32::MIN;
 
-/// Refuses what the client may not do.
+/// Checks that the client is authorized to perform `operation` on `resource`.
 ///
 /// # Errors
-/// Kafka's code for that kind of resource.
+/// Kafka's `*_AUTHORIZATION_FAILED` code for the resource type.
 pub(crate) fn check(session: &Session, operation: Operation, resource: &Resource<'_>) -> Result<(), i16> {
     if session.caller().may(operation, resource) {
         return Ok(());
@@ -44,8 +44,8 @@ pub(crate) fn check(session: &Session, operation: Operation, resource: &Resource
     })
 }
 
-/// What the client may do with something, a bit for each operation, if it has asked. Of a cluster that it may not
-/// describe it hears nothing.
+/// Returns the `authorized_operations` bit field for `resource`, or [`NOT_REQUESTED`] if `is_asked` is false. For the
+/// cluster resource, returns 0 unless the client has the Describe permission.
 pub(crate) fn operations(session: &Session, is_asked: bool, resource: &Resource<'_>) -> i32 {
     let of_kind = match resource.kind() {
         _ if !is_asked => return UNSAID,

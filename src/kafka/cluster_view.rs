@@ -1,7 +1,7 @@
-//! The nodes that clients know of: this one alone, or all of a cluster.
+//! Cluster metadata as request handlers see it: the nodes, and the leader and replicas of each partition.
 //!
-//! What they are told of a cluster is as one node knows it, and may be old. Whoever is sent to a node that leads no more
-//! hears so from that one, and asks again.
+//! The metadata is one node's view and may be stale. A client that is sent to a former leader gets an error from that
+//! node and refreshes its metadata.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,36 +10,38 @@ use crate::broker::extensions::Attached;
 use crate::broker::partition::replication::Place;
 use crate::common::error::Result;
 
-/// The id of a node that is alone.
+/// Node ID of a standalone broker.
 pub(crate) const NODE_ID: i32 = 0;
-/// The shard whose leader coordinates groups and transactions; for clients it is the controller, too.
+/// The metadata shard. Its leader coordinates groups and transactions, and is reported to clients as the controller.
 pub(crate) const FIRST_SHARD: u32 = 0;
 
-/// The cluster that a broker is part of, as far as its clients are to know of it.
+/// The cluster metadata and operations that Kafka request handlers need.
 pub(crate) trait Nodes: Send + Sync + fmt::Debug {
-    /// This node's place; `None` while it has none.
+    /// Returns this node's cluster ID and node ID, or `None` if it has not joined a cluster yet.
     fn seat(&self) -> Option<Seat>;
-    /// The members that clients can reach, by their ids.
+    /// Returns the nodes that clients can reach, ordered by node ID.
     fn all(&self) -> Vec<Node>;
-    /// How many nodes have a partition, where there are as many.
+    /// Returns the configured number of replicas per partition. A cluster with fewer nodes has fewer replicas.
     fn replication_factor(&self) -> u32;
-    /// Which shard decides on a partition of a topic that is not the broker's own.
+    /// Returns the shard (Raft group) that replicates a partition of a non-internal topic.
     fn shard_of(&self, place: Place) -> u32;
-    /// Who leads a shard, and who has it.
+    /// Returns the leader and the replicas of a shard.
     fn leadership(&self, shard: u32) -> Leadership;
-    /// The epoch in which this node leads a shard, if it does, and has done everything that was decided before: so
-    /// nobody who comes from the last leader finds less than there.
+    /// Returns the leader epoch if this node leads `shard` and has applied all entries committed by earlier leaders. A
+    /// client that switches over from the previous leader therefore never sees an older state.
     fn leads(&self, shard: u32) -> Option<i32>;
-    /// Has clients be told everywhere that they reach this node there; without a host, where its peers reach it.
+    /// Publishes this node's advertised Kafka address to the cluster. If `host` is `None`, the host of the node's peer
+    /// address is used.
     fn announce(&self, host: Option<String>, port: u16);
-    /// Has a member leave for good, which may be gone already; false if it is none, or the last that stays.
+    /// Permanently removes a node, which may already be down. Returns false if `node` is not a member, or is the last
+    /// remaining one.
     ///
     /// # Errors
-    /// [`Error::Timeout`](crate::common::error::Error::Timeout) without a majority.
+    /// [`Error::Timeout`](crate::common::error::Error::Timeout) if there is no quorum.
     fn dismiss(&self, node: i32) -> Result<bool>;
 }
 
-/// A node's place in a cluster.
+/// A node's cluster ID and node ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Seat {
     pub(crate) cluster: u128,
@@ -50,29 +52,29 @@ pub(crate) struct Seat {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Node {
     pub(crate) id: i32,
-    /// What it calls itself in the cluster, if it has said so.
+    /// The node's configured name, if it has published one.
     pub(crate) name: Option<String>,
     pub(crate) host: String,
     pub(crate) port: u16,
 }
 
-/// Who leads a partition, and who has it.
+/// The leader and the replicas of a partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Leadership {
-    /// `None` while one is being elected.
+    /// The leader's node ID, or `None` during an election.
     pub(crate) leader: Option<i32>,
-    /// Of that leader.
+    /// The leader epoch.
     pub(crate) epoch: i32,
     pub(crate) replicas: Vec<i32>,
-    /// Those of them that are up and not behind.
+    /// The in-sync replicas (ISR): those that are up and not lagging.
     pub(crate) in_sync: Vec<i32>,
 }
 
-/// What is attached to a broker that is a node of a cluster, for its ports to find.
+/// Broker service through which the listeners of a cluster node find the [`ClusterView`].
 pub(crate) struct Membership(pub(crate) Arc<dyn Nodes>);
 
 impl Attached for Membership {
-    /// Nothing runs for it.
+    /// Does nothing: this service has no background work to stop.
     fn end(&self) {}
 
     fn wait_ended(&self) {}

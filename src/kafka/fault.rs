@@ -1,4 +1,4 @@
-//! Faults at a Kafka port, written down by a test before they happen: see
+//! Fault injection for testing Kafka clients against a listener. See
 //! [`docs::kafka`](crate::docs::kafka#as-a-test-double).
 
 use std::future::Future;
@@ -42,10 +42,12 @@ use crate::kafka::protocol::wire::{Message, Pieces, Reader, WireError};
 
 pub use crate::kafka::protocol::error_code::ErrorCode;
 
-/// Something that goes wrong between a client and a port. It is written down with [`Port::script`](crate::Port::script)
-/// and strikes the next request that it is for: once, unless it is told [otherwise](Self::times).
+/// A fault to inject between a Kafka client and a listener, with
+/// [`Listener::inject_fault`](crate::Listener::inject_fault). The fault fires on the next matching request. It fires
+/// once, unless [`times`](Self::times) or [`always`](Self::always) is set.
 ///
-/// Of several faults for one request the first strikes, so two of them are two tries that go wrong one after the other.
+/// If several faults match a request, only the one that was injected first fires. Two matching faults therefore fail
+/// two consecutive attempts.
 ///
 /// ```
 /// use headwater::fault::{Api, ErrorCode, Fault};
@@ -53,21 +55,21 @@ pub use crate::kafka::protocol::error_code::ErrorCode;
 /// # fn main() -> headwater::Result<()> {
 /// let broker = headwater::Broker::in_memory()?;
 /// broker.topic("orders").create()?;
-/// let port = broker.listen("127.0.0.1:0")?;
+/// let listener = broker.listen("127.0.0.1:0")?;
 ///
-/// port.script(Fault::error(Api::Produce, ErrorCode::NOT_ENOUGH_REPLICAS).topic("orders").times(2))?;
-/// port.script(Fault::lose_answer(Api::Produce))?; // the third try: stored, but the client does not hear of it
-/// port.script(Fault::delay(Api::Fetch, Duration::from_millis(300)).client("billing"))?;
-/// port.script(Fault::leader_change("orders", 0))?;
-/// assert_eq!(port.faults()[0].left, Some(2)); // nobody has asked yet
+/// listener.inject_fault(Fault::error(Api::Produce, ErrorCode::NOT_ENOUGH_REPLICAS).topic("orders").times(2))?;
+/// listener.inject_fault(Fault::drop_response(Api::Produce))?; // third attempt: stored, but not acknowledged
+/// listener.inject_fault(Fault::delay(Api::Fetch, Duration::from_millis(300)).client("billing"))?;
+/// listener.inject_fault(Fault::leader_change("orders", 0))?;
+/// assert_eq!(listener.faults()[0].left, Some(2)); // no request has arrived yet
 ///
-/// // What cannot strike is refused, or a test would pass for nothing.
-/// assert!(port.script(Fault::leader_change("no-such-topic", 0)).is_err());
+/// // A fault that could never fire is rejected, so that a test cannot pass by accident.
+/// assert!(listener.inject_fault(Fault::leader_change("no-such-topic", 0)).is_err());
 /// # Ok(())
 /// # }
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[must_use = "a fault does nothing until it is scripted"]
+#[must_use = "a fault does nothing until it is passed to `Listener::inject_fault`"]
 pub struct Fault {
     kind: Kind,
     times: Option<u64>,
@@ -84,7 +86,7 @@ enum Kind {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Effect {
-    /// Nothing but that it takes long.
+    /// The request is handled normally, and only the response is delayed.
     Served,
     Refused(ErrorCode),
     Disconnected,
@@ -92,70 +94,73 @@ enum Effect {
 }
 
 impl Fault {
-    /// The request is refused with this error, and nothing else is done about it.
+    /// Creates a fault that rejects the request with `code`, without executing it.
     ///
-    /// In a request for several topics only the one that the fault is [for](Self::topic) is refused. A client that
-    /// wants no acks does not hear of it, and its records are lost.
+    /// If the fault is limited to a [topic](Self::topic), the other topics in the request are handled normally. A
+    /// producer with `acks=0` does not see the error, and its records are lost.
     pub fn error(api: Api, code: ErrorCode) -> Self {
         Self::new(Kind::Request(api, Effect::Refused(code)))
     }
 
-    /// The answer comes so much later; the request is carried out at once. Later requests over the same connection wait
-    /// behind it. The time is that of the broker's clock: one that is moved by hand holds the answer until it was
-    /// moved.
+    /// Creates a fault that executes the request immediately but delays the response by `late`. Later requests on the
+    /// same connection wait for that response.
+    ///
+    /// The delay is measured on the broker's clock. With a manual clock, the response is held until the clock has been
+    /// advanced far enough.
     pub fn delay(api: Api, late: Duration) -> Self {
         Self::new(Kind::Request(api, Effect::Served)).after(late)
     }
 
-    /// The connection is closed, and the request was never carried out.
+    /// Creates a fault that closes the connection without executing the request.
     pub fn disconnect(api: Api) -> Self {
         Self::new(Kind::Request(api, Effect::Disconnected))
     }
 
-    /// The request is carried out, and the connection closed instead of an answer. The client cannot tell this from
-    /// [`disconnect`](Self::disconnect), and will try again: a producer that is not idempotent stores its records
-    /// twice.
+    /// Creates a fault that executes the request and then closes the connection instead of responding. The client
+    /// cannot distinguish this from [`disconnect`](Self::disconnect) and retries, so a non-idempotent producer writes
+    /// its records twice.
     pub fn lose_answer(api: Api) -> Self {
         Self::new(Kind::Request(api, Effect::AnswerLost))
     }
 
-    /// Another node leads the partition from now on. Whoever produces, fetches or looks for offsets there is told
-    /// `NOT_LEADER_OR_FOLLOWER` until it has then asked for metadata again, where it finds a leader in a later epoch:
-    /// this node, under its old address. Clients are told apart by their `client.id`, and each of them is struck, also
-    /// one that connects later.
+    /// Creates a fault that simulates a leader change for a partition.
     ///
-    /// It is so at all ports of the broker, and stays so: [`Port::clear_faults`](crate::Port::clear_faults) does not
-    /// take it back. How often it strikes is the clients' doing, so [`times`](Self::times) and [`after`](Self::after)
-    /// are refused for it.
+    /// Produce, Fetch and ListOffsets requests for the partition fail with `NOT_LEADER_OR_FOLLOWER` until the client
+    /// has seen that error and refreshed its metadata. The new metadata names the same node and address, with a higher
+    /// leader epoch. Each `client.id` goes through the change separately, including clients that connect later.
+    ///
+    /// The change applies to all listeners of the broker and is permanent:
+    /// [`Listener::clear_faults`](crate::Listener::clear_faults) does not undo it. The clients determine how often the
+    /// fault fires, so injecting it with [`times`](Self::times) or [`after`](Self::after) is an error.
     pub fn leader_change(topic: impl Into<String>, partition: PartitionId) -> Self {
         Self { topic: Some(topic.into()), times: None, ..Self::new(Kind::LeaderChange(partition)) }
     }
 
-    /// Strikes so many requests.
+    /// Makes the fault fire on the next `times` matching requests. The default is 1.
     pub fn times(mut self, times: u64) -> Self {
         self.times = Some(times);
         self
     }
 
-    /// Strikes all requests until the faults are [cleared](crate::Port::clear_faults).
+    /// Makes the fault fire on every matching request until the faults are [cleared](crate::Listener::clear_faults).
     pub fn always(mut self) -> Self {
         self.times = None;
         self
     }
 
-    /// Strikes only requests that name this topic. It need not exist.
+    /// Limits the fault to requests that name this topic. The topic does not have to exist.
     pub fn topic(mut self, topic: impl Into<String>) -> Self {
         self.topic = Some(topic.into());
         self
     }
 
-    /// Strikes only the client that calls itself so: Kafka's `client.id`.
+    /// Limits the fault to clients with this `client.id`.
     pub fn client(mut self, client_id: impl Into<String>) -> Self {
         self.client = Some(client_id.into());
         self
     }
 
-    /// What the client notices comes so much later: the error, or the end of the connection. See
+    /// Delays the fault's error response or disconnect by `late`, measured on the broker's clock as for
     /// [`delay`](Self::delay).
     pub fn after(mut self, late: Duration) -> Self {
         self.late = late;
@@ -167,24 +172,24 @@ impl Fault {
     }
 }
 
-/// A fault at a port, and what has become of it: see [`Port::faults`](crate::Port::faults).
+/// An injected fault and how often it has fired. Returned by [`Listener::faults`](crate::Listener::faults).
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Scripted {
-    /// As it was written down.
+    /// The fault as it was injected.
     pub fault: Fault,
-    /// Requests that it has struck.
+    /// Number of requests that the fault has fired on.
     pub struck: u64,
-    /// Requests that it has yet to strike; `None` if there is no end to it.
+    /// Number of times that the fault will still fire, or `None` if there is no limit.
     pub left: Option<u64>,
 }
 
-/// The faults of one port.
+/// The faults injected into one listener.
 #[derive(Debug)]
 pub(crate) struct Script {
-    /// Whether a request may be struck.
+    /// Whether any request fault can still fire. If not, requests skip the lock.
     is_active: AtomicBool,
-    /// Guards only itself. The list of topics is looked into while it is held.
+    /// The injected faults, in order. The topic registry is read while this lock is held.
     lines: Mutex<Vec<Line>>,
     news: Arc<Notify>,
 }
@@ -202,28 +207,28 @@ impl Line {
 }
 
 impl Script {
-    /// Nothing goes wrong.
+    /// Creates an injector with no faults.
     pub(crate) fn new() -> Self {
         Self { is_active: AtomicBool::new(false), lines: Mutex::default(), news: Arc::new(Notify::new()) }
     }
 
-    /// Writes a fault down.
+    /// Adds a fault.
     ///
     /// # Errors
-    /// If it could never strike.
+    /// Fails if the fault could never fire.
     pub(crate) fn add(&self, served: &Served, fault: Fault) -> Result<()> {
         let struck = Strikes::new(&self.news);
         let refuse =
             |setting, value: String, limit: &str| Err(Error::InvalidConfig { setting, value, limit: limit.into() });
         match &fault.kind {
             Kind::LeaderChange(_) if served.nodes().is_some() => {
-                let limit = "a cluster elects its leaders; end the broker that leads";
+                let limit = "a cluster elects its leaders, so a change cannot be simulated; stop the leader instead";
                 return refuse("fault", format!("{fault:?}"), limit);
             }
             Kind::LeaderChange(partition) => {
                 if fault.times.is_some() || !fault.late.is_zero() {
                     let limit =
-                        "a leader change lasts until clients have asked for metadata: give neither times nor time";
+                        "a leader change lasts until clients refresh their metadata; do not set `times` or `after`";
                     return refuse("fault", format!("{fault:?}"), limit);
                 }
                 let topic = served.broker().topic(fault.topic.as_deref().unwrap_or_default()).open()?;
@@ -235,11 +240,11 @@ impl Script {
                 return refuse(
                     "fault.error",
                     ErrorCode::NONE.to_string(),
-                    "it is no error, and clients would believe it",
+                    "this code means success to clients; choose an error code",
                 );
             }
             Kind::Request(api, _) if fault.topic.is_some() && !api.names_topics() => {
-                return refuse("fault.topic", format!("{api:?}"), "such a request is not for one topic");
+                return refuse("fault.topic", format!("{api:?}"), "this API has no per-topic errors; remove `topic`");
             }
             Kind::Request(..) => {}
         }
@@ -263,7 +268,8 @@ impl Script {
         lines.iter().map(scripted).collect()
     }
 
-    /// Waits until all have struck as often as they are to, and those without an end once; false if it takes too long.
+    /// Waits until every limited fault has fired its full count and every unlimited fault has fired once. Returns false
+    /// if the deadline passes first.
     pub(crate) fn wait_struck(&self, deadline: Deadline) -> bool {
         let is_done = |line: &Line| line.left().map_or(line.struck.count() > 0, |left| left == 0);
         self.news.wait(deadline, || self.lines.lock().iter().all(is_done).then_some(())).is_some()
@@ -271,14 +277,14 @@ impl Script {
 
     fn update(&self, lines: &[Line]) {
         let is_open = |line: &Line| matches!(line.fault.kind, Kind::Request(..)) && line.left() != Some(0);
-        // Relaxed: whom it concerns asks later, over a socket.
+        // Relaxed: the affected requests arrive later through a socket, which orders them after this store.
         self.is_active.store(lines.iter().any(is_open), Ordering::Relaxed);
     }
 
-    /// The fault that strikes a request, if one does.
+    /// Returns the first fault that matches the request, if any, and counts the hit.
     fn strike<'a>(&self, api: Api, session: &Session, request: &impl Refuse<'a>) -> Option<Fault> {
         let lines = self.lines.lock();
-        // A former leader does nothing, so there is no answer that could be lost.
+        // A former leader rejects the request without executing it, so `drop_response` must not fire.
         let is_misled = matches!(api, Api::Produce | Api::Fetch | Api::ListOffsets)
             && request.topics().into_iter().any(|(name, id)| {
                 topic_of(session, Operation::Describe, name, id)
@@ -299,11 +305,11 @@ impl Script {
     }
 }
 
-/// Why there is no answer, and the connection is to be closed.
+/// The reason for closing a connection without a response.
 #[derive(Debug)]
 pub(crate) enum Cut {
     Malformed(WireError),
-    /// A test wants it.
+    /// An injected fault fired.
     Scripted,
 }
 
@@ -313,10 +319,10 @@ impl From<WireError> for Cut {
     }
 }
 
-/// Answers a request as [`crate::kafka::handlers::answer`] does, unless a fault strikes it.
+/// Handles a request with [`crate::kafka::handlers::answer`], unless an injected fault matches it.
 ///
 /// # Errors
-/// The connection is to be closed.
+/// The request is malformed, or a fault cuts the connection. The caller must close the connection.
 pub(crate) async fn answer<'a>(
     script: &Script,
     session: &'a Session,
@@ -326,17 +332,17 @@ pub(crate) async fn answer<'a>(
     if let Some(refused) = not_coordinator::refuse(session, header, body)? {
         return Ok(Some(refused));
     }
-    // Relaxed: as in `update`.
+    // Relaxed: pairs with the store in `update`; the socket orders the two.
     if !script.is_active.load(Ordering::Relaxed) {
         return Ok(crate::kafka::handlers::answer(session, header, body).await?);
     }
     Box::pin(answer_or_fail(script, session, header, body)).await
 }
 
-/// Makes [`Api`], and the way to its handlers. A line is `Name key: Request => handler;`.
+/// Defines [`Api`] and the fault-aware dispatch to its handlers. Each line is `Name key: Request => handler;`.
 macro_rules! apis {
     ($($(#[$about:meta])* $api:ident $key:literal: $request:ty => $family:ident::$handler:ident;)*) => {
-        /// What a client asks of a port, as far as it can be made to fail.
+        /// A Kafka API into which a [`Fault`] can be injected.
         #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
         #[non_exhaustive]
         pub enum Api {
@@ -368,43 +374,43 @@ macro_rules! apis {
 }
 
 apis! {
-    /// Records are stored.
+    /// Appends records to partitions.
     Produce 0: ProduceRequest<'_> => produce::produce;
-    /// Records are read, or waited for.
+    /// Reads records, or waits for new ones.
     Fetch 1: FetchRequest<'_> => fetch::fetch;
-    /// Offsets are looked up by time: where consumers begin that have committed nothing.
+    /// Looks up offsets by timestamp. Consumers without a committed offset use this to find their start position.
     ListOffsets 2: ListOffsetsRequest<'_> => list_offsets::list_offsets;
-    /// Which topics there are, and who leads them.
+    /// Lists topics and their partition leaders.
     Metadata 3: MetadataRequest<'_> => metadata::metadata;
-    /// A group says how far it is.
+    /// Commits a group's offsets.
     OffsetCommit 8: OffsetCommitRequest<'_> => offset_commit::offset_commit;
-    /// A group asks how far it is.
+    /// Reads a group's committed offsets.
     OffsetFetch 9: OffsetFetchRequest<'_> => offset_commit::offset_fetch;
-    /// Who looks after a group.
+    /// Finds the coordinator of a group or a transactional ID.
     FindCoordinator 10: FindCoordinatorRequest<'_> => classic_group::find_coordinator;
-    /// A member joins its group.
+    /// Joins a group (classic protocol).
     JoinGroup 11: JoinGroupRequest<'_> => classic_group::join_group;
-    /// A member lives.
+    /// Keeps a group member's session alive (classic protocol).
     Heartbeat 12: HeartbeatRequest<'_> => classic_group::heartbeat;
-    /// A member leaves.
+    /// Leaves a group (classic protocol).
     LeaveGroup 13: LeaveGroupRequest<'_> => classic_group::leave_group;
-    /// A member asks for its partitions.
+    /// Gets a member's partition assignment (classic protocol).
     SyncGroup 14: SyncGroupRequest<'_> => classic_group::sync_group;
-    /// The first question over each connection.
+    /// Lists the supported API versions. Clients send this first on each connection.
     ApiVersions 18: ApiVersionsRequest<'_> => metadata::api_versions;
-    /// Topics are made.
+    /// Creates topics.
     CreateTopics 19: CreateTopicsRequest<'_> => topics::create_topics;
-    /// An idempotent producer begins.
+    /// Gets a producer ID and epoch for an idempotent or transactional producer.
     InitProducerId 22: InitProducerIdRequest<'_> => init_producer_id::init_producer_id;
-    /// A transaction is about to write to partitions.
+    /// Adds partitions to a transaction before the producer writes to them.
     AddPartitionsToTxn 24: AddPartitionsToTxnRequest<'_> => transactions::add_partitions_to_txn;
-    /// A transaction is about to commit a group's offsets.
+    /// Adds a group to a transaction before the producer commits that group's offsets.
     AddOffsetsToTxn 25: AddOffsetsToTxnRequest<'_> => transactions::add_offsets_to_txn;
-    /// A transaction is committed or aborted.
+    /// Commits or aborts a transaction.
     EndTxn 26: EndTxnRequest<'_> => transactions::end_txn;
-    /// A transaction commits a group's offsets.
+    /// Commits a group's offsets as part of a transaction.
     TxnOffsetCommit 28: TxnOffsetCommitRequest<'_> => transactions::txn_offset_commit;
-    /// A member of the newer protocol (`group.protocol=consumer`) joins, lives or leaves.
+    /// Joins, heartbeats in or leaves a group with the KIP-848 protocol (`group.protocol=consumer`).
     ConsumerGroupHeartbeat 68: ConsumerGroupHeartbeatRequest<'_> =>
         consumer_group::consumer_group_heartbeat;
 }
@@ -425,7 +431,7 @@ where
     let version = header.api_version;
     let mut request: Request = read_request(body, version)?;
     request.spell_out(session);
-    // Before anybody can know that it has struck, and move the clock.
+    // Read the clock first: a test may advance it as soon as it sees that the fault has fired.
     let since = session.clock().uptime();
     let fault = script.strike(api, session, &request);
     let effect = match &fault {
@@ -470,7 +476,7 @@ mod tests {
     use crate::platform::time::Clock;
 
     #[test]
-    fn a_delayed_answer_is_held_until_the_clock_was_moved_that_far() {
+    fn delayed_response_waits_for_manual_clock() {
         let clock = Clock::manual(Timestamp(0));
         let broker = Broker::builder().in_memory().clock(clock.clone()).open().unwrap();
         let session = Session::for_test(&broker);

@@ -1,8 +1,8 @@
-//! One client's bytes: cut into requests, with what holds for all of them. No sockets, no time, no waiting.
+//! Splits a connection's byte stream into Kafka requests. This module does no I/O and never blocks.
 //!
-//! A frame is its length (`i32`) and so many bytes: a header, which says what is asked for in which version, and the
-//! body. Whatever comes in, there is a request, a wait for more, or a [`Refusal`] after which the connection is of no
-//! use: nobody knows any more where the next frame begins.
+//! A frame is an `i32` length followed by that many bytes: a header with the API key and version, and then the body.
+//! Any input yields a request, a need for more bytes, or a [`FrameError`]. After an error the start of the next frame
+//! is unknown, so the connection must be closed.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,52 +10,53 @@ use std::sync::Arc;
 use crate::kafka::protocol::messages::header::RequestHeader;
 use crate::kafka::protocol::wire::{Reader, WireError};
 
-/// The length before each frame.
+/// Size of the length prefix of each frame.
 const LENGTH_BYTES: usize = 4;
-/// The smallest buffer; most requests fit.
+/// Minimum buffer size, enough for most requests.
 const BUFFER_MIN: usize = 4 << 10;
-/// How much room a longer frame gets before anything of it has come.
+/// Buffer space reserved for a large frame before its bytes have arrived.
 const AHEAD: usize = 64 << 10;
 
-/// What has been received, and where the next request begins in it.
+/// A connection's receive buffer, and the position of the next request in it.
 #[derive(Debug)]
 pub(crate) struct Connection {
-    /// Grows with what has arrived, never with what a length claims.
+    /// The buffer. It grows with the bytes received, never with the length that a frame declares.
     received: Vec<u8>,
-    /// What lies before has been answered.
+    /// Start of the next frame. The bytes before it have been consumed.
     start: usize,
     frame_bytes_max: usize,
-    /// What the client called itself last: it hardly ever changes.
+    /// The most recent client ID, cached because it rarely changes.
     client_id: Arc<str>,
 }
 
-/// A request as it lies in the buffer.
+/// A request that borrows from the receive buffer.
 #[derive(Debug)]
 pub(crate) struct Request<'a> {
     pub(crate) header: RequestHeader<'a>,
     pub(crate) client_id: Arc<str>,
-    /// What follows the header.
+    /// The bytes after the header.
     pub(crate) body: Reader<'a>,
 }
 
-/// Why a connection is closed.
+/// A framing error, after which the connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
-    #[error("a frame of {length} bytes was announced, and {max} are allowed")]
+    #[error("invalid request size: the frame declares {length} bytes, but the limit is 1 to {max}")]
     Length { length: i32, max: usize },
-    #[error("an answer of {bytes} bytes was asked for, and all connections together have room for {max}")]
+    #[error("the response needs {bytes} bytes, but the memory limit for all connections is {max} bytes")]
     Answer { bytes: usize, max: usize },
-    #[error("a request could not be read: {0}")]
+    #[error("cannot decode the request: {0}")]
     Malformed(#[from] WireError),
 }
 
 impl Connection {
-    /// `frame_bytes_max` is the longest frame that is taken.
+    /// Creates an empty buffer that accepts frames of up to `frame_bytes_max` bytes.
     pub(crate) fn new(frame_bytes_max: usize) -> Self {
         Self { received: Vec::new(), start: 0, frame_bytes_max, client_id: "".into() }
     }
 
-    /// Where to put what arrives next: behind what is there, with room for some more.
+    /// Returns the buffer for the caller to append received bytes to. Discards consumed bytes and ensures spare
+    /// capacity.
     pub(crate) fn room(&mut self) -> &mut Vec<u8> {
         if self.start > 0 {
             self.received.copy_within(self.start.., 0);
@@ -63,51 +64,54 @@ impl Connection {
             self.start = 0;
         }
         if self.received.len() == self.received.capacity() {
-            // Not beyond the frame: what is large comes alone, and then nothing has to be moved.
+            // Reserve no more than the frame needs. A large frame then fills the buffer alone, so nothing has to be
+            // moved.
             let missing = self.announced().unwrap_or(0).saturating_sub(self.received.len());
             self.received.reserve_exact(missing.min(self.received.len().max(AHEAD)).max(BUFFER_MIN));
         }
         &mut self.received
     }
 
-    /// The longest frame that is taken from now on.
+    /// Sets the maximum frame size from now on.
     pub(crate) fn allow(&mut self, frame_bytes_max: usize) {
         self.frame_bytes_max = frame_bytes_max;
     }
 
-    /// Bytes that have arrived and were not taken as a request.
+    /// Returns the number of bytes received but not yet consumed.
     pub(crate) fn pending(&self) -> usize {
         self.received.len() - self.start
     }
 
-    /// How long the frame is that has begun, with its length; `None` until that is known. It may be refused yet.
+    /// Returns the declared size of the next frame, including its length prefix, or `None` if the prefix is incomplete.
+    /// The size has not been validated.
     pub(crate) fn announced(&self) -> Option<usize> {
         let length = self.received.get(self.start..)?.first_chunk::<LENGTH_BYTES>()?;
         Some(usize::try_from(i32::from_be_bytes(*length)).unwrap_or(0) + LENGTH_BYTES)
     }
 
-    /// Gives back the memory beyond what has come of the next frame.
+    /// Shrinks the buffer to the bytes that have not been consumed.
     pub(crate) fn shrink(&mut self) {
         let pending = self.received.get(self.start..).unwrap_or_default().to_vec();
         (self.received, self.start) = (pending, 0);
     }
 
-    /// Whether the next request is there in full.
+    /// Returns whether the next request has arrived completely.
     ///
     /// # Errors
-    /// [`Refusal::Length`], before anything of the frame is waited for.
+    /// [`FrameError::Length`] as soon as an invalid length prefix has arrived.
     pub(crate) fn has_request(&self) -> Result<bool, Refusal> {
         Ok(self.next_frame()?.is_some())
     }
 
-    /// Takes the next request, if it is there in full. It stays where it is until [`room`](Self::room) is asked for.
+    /// Consumes the next request, if it is complete. Its bytes stay in the buffer until the next call of
+    /// [`room`](Self::room).
     ///
     /// # Errors
-    /// [`Refusal`]: the connection is to be closed.
+    /// [`FrameError`] if the length or the header is invalid. The caller must close the connection.
     pub(crate) fn next_request(&mut self) -> Result<Option<Request<'_>>, Refusal> {
         let Some(frame) = self.next_frame()? else { return Ok(None) };
         self.start = frame.end;
-        let mut body = Reader::new(self.received.get(frame).expect("it was found there"));
+        let mut body = Reader::new(self.received.get(frame).expect("next_frame returns a range inside the buffer"));
         let header = RequestHeader::read(&mut body)?;
         let client_id = header.client_id.as_deref().unwrap_or_default();
         if *client_id != *self.client_id {
@@ -116,17 +120,17 @@ impl Connection {
         Ok(Some(Request { header, client_id: Arc::clone(&self.client_id), body }))
     }
 
-    /// Takes the next frame as it is, where it is no request but a part of a login.
+    /// Consumes the next frame as a raw SASL token, which has no request header.
     ///
     /// # Errors
-    /// As [`next_request`](Self::next_request).
+    /// [`FrameError::Length`] if the length prefix is invalid.
     pub(crate) fn next_token(&mut self) -> Result<Option<&[u8]>, Refusal> {
         let Some(frame) = self.next_frame()? else { return Ok(None) };
         self.start = frame.end;
         Ok(self.received.get(frame))
     }
 
-    /// Where the next frame lies, without its length; `None` while it is not there in full.
+    /// Returns the buffer range of the next frame without its length prefix, or `None` if the frame is incomplete.
     fn next_frame(&self) -> Result<Option<Range<usize>>, Refusal> {
         let bytes = self.received.get(self.start..).unwrap_or_default();
         let Some((length, bytes)) = bytes.split_first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
@@ -150,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_that_is_refused_is_refused_before_its_bytes_come() {
+    fn invalid_length_is_rejected_before_body_arrives() {
         for length in [-1, 0, i32::MIN, 1001, i32::MAX, i32::from_be_bytes(*b"GET "), 0x1603_0102] {
             let mut connection = Connection::new(1000);
             connection.room().extend(length.to_be_bytes());
@@ -160,20 +164,20 @@ mod tests {
     }
 
     #[test]
-    fn memory_grows_with_what_has_come_and_not_with_what_was_announced() {
+    fn buffer_grows_with_received_bytes_not_declared_length() {
         let mut connection = Connection::new(100 << 20);
         connection.room().extend((100_i32 << 20).to_be_bytes());
         assert!(connection.next_request().unwrap().is_none());
         while connection.pending() < 2 << 20 {
             let come = connection.pending();
             let room = connection.room().capacity();
-            assert!(room <= 2 * come + AHEAD, "room for {room} bytes when {come} had come");
+            assert!(room <= 2 * come + AHEAD, "capacity is {room} bytes after receiving {come}");
             connection.room().resize(room, 0);
         }
     }
 
     #[test]
-    fn a_connection_at_rest_has_no_buffer_and_loses_nothing_that_has_come() {
+    fn shrink_frees_buffer_and_keeps_pending_bytes() {
         let mut connection = Connection::new(1000);
         connection.room().extend(frame(1, "a"));
         connection.room().push(0);
@@ -187,9 +191,9 @@ mod tests {
     }
 
     proptest! {
-        /// However the network cuts them, the same requests come out.
+        /// The decoded requests do not depend on how the network splits the bytes.
         #[test]
-        fn requests_come_out_as_they_went_in(
+        fn requests_decode_regardless_of_read_boundaries(
             clients in prop::collection::vec("[a-z]{0,300}", 0..20),
             cuts in prop::collection::vec(1_usize..5000, 1..50),
         ) {
@@ -211,9 +215,9 @@ mod tests {
             prop_assert_eq!(connection.pending(), 0);
         }
 
-        /// Any bytes give requests, a wait for more, or a refusal.
+        /// Arbitrary bytes yield requests, a need for more bytes, or an error, but never a panic.
         #[test]
-        fn strange_bytes_do_no_harm(bytes in prop::collection::vec(any::<u8>(), 0..2000), length in 0_i32..300) {
+        fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..2000), length in 0_i32..300) {
             let mut connection = Connection::new(1000);
             connection.room().extend(length.to_be_bytes());
             connection.room().extend(bytes);

@@ -1,9 +1,9 @@
-//! Who leads a partition: whom the cluster has elected, or this node if it is alone. Then a test can have it look as if
-//! that had changed.
+//! Partition leaders as reported to clients: the elected leader in a cluster, or this node on a standalone broker. On a
+//! standalone broker, a test can simulate a leader change.
 //!
-//! What a client sees of such a change: its next request goes to the wrong node, and so do all others until it has asked for
-//! metadata again; there it finds the new leader, in a later epoch. That this is the same node is nothing to it. So each
-//! client has its own moment of the change, and a test need not know when its subject asks for metadata first.
+//! After a simulated change, a client's requests fail with `NOT_LEADER_OR_FOLLOWER` until the client has seen that
+//! error and refreshed its metadata. The new metadata names the same node with a higher leader epoch. Each client goes
+//! through the change separately, so a test does not need to know when its client first requests metadata.
 
 use std::cmp::Ordering as CmpOrdering;
 use std::collections::BTreeMap;
@@ -16,30 +16,31 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::ring::Notify;
 
-/// The epoch in the batches of every log, and that of a node that is alone. Leaders of a cluster have others, but what one
-/// has told its clients the next one has, too: no batch is ever taken back.
+/// The leader epoch written into every batch, and the epoch that a standalone broker reports. Cluster leaders report
+/// other epochs, but batches do not need them: a new leader has every batch that its predecessor exposed, so clients
+/// never see a truncation.
 pub(crate) const LEADER_EPOCH: i32 = 0;
 
-/// The leaders of a broker's partitions.
+/// The leaders of a broker's partitions, including simulated leader changes.
 #[derive(Debug, Default)]
 pub(crate) struct Leaders {
-    /// Those who elect them, if this node is not alone.
+    /// The cluster that elects the leaders, or `None` on a standalone broker.
     nodes: Option<Arc<dyn Nodes>>,
     has_changed: AtomicBool,
-    /// Guards only itself.
+    /// Simulated leader changes by partition. This lock guards no other data.
     changes: Mutex<BTreeMap<(TopicId, PartitionId), Change>>,
 }
 
-/// What has changed in a partition.
+/// The simulated leader changes of one partition.
 #[derive(Debug)]
 struct Change {
-    /// Of the leader now.
+    /// The current leader epoch.
     epoch: i32,
-    /// Only this client notices the last change.
+    /// If set, the latest change affects only this client ID.
     client: Option<String>,
-    /// Requests to the wrong node.
+    /// Counter of the requests rejected because of the change.
     struck: Arc<Strikes>,
-    /// By what clients call themselves.
+    /// Each client's view of the leader, by client ID.
     views: BTreeMap<String, View>,
 }
 
@@ -49,11 +50,11 @@ impl Change {
     }
 }
 
-/// What a client knows.
+/// The leader epoch that one client knows.
 #[derive(Clone, Copy, Debug)]
 struct View {
     epoch: i32,
-    /// It was told that this is an old one.
+    /// Whether the client has received `NOT_LEADER_OR_FOLLOWER` for this epoch.
     is_refuted: bool,
 }
 
@@ -61,7 +62,7 @@ impl View {
     const FIRST: Self = Self { epoch: LEADER_EPOCH, is_refuted: false };
 }
 
-/// How often a fault has struck, with news of it.
+/// Counter of how often a fault has fired. Each increment wakes the waiting threads.
 #[derive(Debug)]
 pub(crate) struct Strikes {
     count: AtomicU64,
@@ -74,13 +75,13 @@ impl Strikes {
     }
 
     pub(crate) fn add(&self) {
-        // Relaxed: `notify_all` has the fence for those who wait.
+        // Relaxed: `notify_all` has the fence that publishes the count to waiters.
         self.count.fetch_add(1, Ordering::Relaxed);
         self.news.notify_all();
     }
 
     pub(crate) fn count(&self) -> u64 {
-        // Relaxed: a count orders nothing.
+        // Relaxed: the count does not guard other data.
         self.count.load(Ordering::Relaxed)
     }
 }
@@ -90,18 +91,18 @@ impl Leaders {
         Self { nodes, ..Self::default() }
     }
 
-    /// Has another node lead from now on, as far as clients can see, or one of them.
+    /// Simulates a leader change for all clients, or only for `client` if given.
     pub(crate) fn change(&self, place: (TopicId, PartitionId), client: Option<String>, struck: Arc<Strikes>) {
         let mut changes = self.changes.lock();
         let last = changes.remove(&place);
         let epoch = last.as_ref().map_or(LEADER_EPOCH, |last| last.epoch) + 1;
         let views = last.map(|last| last.views).unwrap_or_default();
         changes.insert(place, Change { epoch, client, struck, views });
-        // Relaxed: a client hears of it by its next request, which comes by a socket.
+        // Relaxed: the client's next request arrives through a socket, which orders it after this store.
         self.has_changed.store(true, Ordering::Relaxed);
     }
 
-    /// The leader, for a client that asks for metadata.
+    /// Returns the partition's leader and replicas for a Metadata response to `client`.
     pub(crate) fn tell(&self, place: (TopicId, PartitionId), client: &str) -> Leadership {
         match &self.nodes {
             Some(nodes) => nodes.leadership(nodes.shard_of(place)),
@@ -113,7 +114,7 @@ impl Leaders {
     }
 
     fn tell_epoch(&self, place: (TopicId, PartitionId), client: &str) -> i32 {
-        // Relaxed: as in `change`.
+        // Relaxed: pairs with the store in `change`; the socket orders the two.
         if !self.has_changed.load(Ordering::Relaxed) {
             return LEADER_EPOCH;
         }
@@ -126,26 +127,27 @@ impl Leaders {
         view.epoch
     }
 
-    /// Whether a client has yet to hear that another leads a partition of the topic.
+    /// Returns whether `client` has yet to learn of a simulated leader change in any partition of `topic`.
     pub(crate) fn misleads(&self, topic: TopicId, client: &str) -> bool {
-        // Relaxed: as in `change`.
+        // Relaxed: pairs with the store in `change`; the socket orders the two.
         self.has_changed.load(Ordering::Relaxed)
             && self.changes.lock().range((topic, 0)..=(topic, PartitionId::MAX)).any(|(_, change)| {
                 change.is_for(client) && change.views.get(client).unwrap_or(&View::FIRST).epoch < change.epoch
             })
     }
 
-    /// Refuses a client that asks a former leader, or takes another epoch for the current one; -1 says nothing.
+    /// Checks that this node leads the partition and that `epoch` is the current leader epoch. An epoch of -1 always
+    /// matches.
     ///
     /// # Errors
-    /// Kafka's code.
+    /// `NOT_LEADER_OR_FOLLOWER`, `FENCED_LEADER_EPOCH` or `UNKNOWN_LEADER_EPOCH`.
     pub(crate) fn check(&self, place: (TopicId, PartitionId), client: &str, epoch: i32) -> Result<(), i16> {
         if let Some(nodes) = &self.nodes {
             let current = nodes.leads(nodes.shard_of(place)).ok_or(error_code::NOT_LEADER_OR_FOLLOWER)?;
             return check_epoch(epoch, current);
         }
         let mut current = LEADER_EPOCH;
-        // Relaxed: as in `change`.
+        // Relaxed: pairs with the store in `change`; the socket orders the two.
         if self.has_changed.load(Ordering::Relaxed)
             && let Some(change) = self.changes.lock().get_mut(&place)
         {
@@ -176,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_client_hears_of_a_new_leader_by_itself_and_then_knows_its_epoch() {
+    fn each_client_sees_leader_change_separately() {
         let (leaders, place) = (Leaders::default(), (TopicId(1), 0));
         let strikes = Strikes::new(&Arc::new(Notify::new()));
         let check = |client, epoch| leaders.check(place, client, epoch);
@@ -184,7 +186,7 @@ mod tests {
         assert_eq!(check("a", 1), Err(error_code::UNKNOWN_LEADER_EPOCH));
 
         leaders.change(place, None, Arc::clone(&strikes));
-        // Who begins by asking for metadata is not spared.
+        // A client that requests metadata first still gets the old epoch, and then the error.
         assert_eq!(leaders.tell(place, "a").epoch, 0);
         assert_eq!(check("a", 0), Err(error_code::NOT_LEADER_OR_FOLLOWER));
         assert_eq!(leaders.tell(place, "a").epoch, 1);
@@ -192,7 +194,7 @@ mod tests {
         assert_eq!(check("a", 0), Err(error_code::FENCED_LEADER_EPOCH));
         assert_eq!(check("b", -1), Err(error_code::NOT_LEADER_OR_FOLLOWER));
         assert_eq!(strikes.count(), 2);
-        // The neighbour's leader is still the same.
+        // The leader of the other partition has not changed.
         assert_eq!(leaders.check((TopicId(1), 1), "b", 0), Ok(()));
 
         leaders.change(place, Some("b".into()), Arc::clone(&strikes));

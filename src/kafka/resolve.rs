@@ -1,4 +1,4 @@
-//! How requests for records name what they want: a topic by name or id, a partition by number, a leader by epoch.
+//! Resolves the topic (by name or ID) and checks the leader epoch that a request specifies.
 
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::topic::handle::Topic;
@@ -9,14 +9,17 @@ use crate::kafka::authorize::check;
 use crate::kafka::context::Session;
 use crate::kafka::protocol::error_code;
 
-/// What clients may see: what consumers in this process see too, unless they ask for less.
+/// Visibility of records to Kafka clients, which equals the default of in-process consumers.
 pub(crate) const VISIBILITY: Visibility = Visibility::Committed;
 
-/// The topic that a request names, for something that the client may do with it: by name, or in later versions by id,
-/// where the name is empty. Ids are no secret; whether there is a topic of a name is.
+/// Returns the topic that a request names, after authorizing `operation` on it. An empty `name` selects the topic by
+/// `id`.
+///
+/// A name is authorized before the lookup, so that an unauthorized client cannot learn whether the topic exists. Topic
+/// IDs are not secret.
 ///
 /// # Errors
-/// Kafka's code for why there is none.
+/// The Kafka error code if the client is not authorized, or the topic is unknown or cannot be opened.
 pub(crate) fn topic_of(session: &Session, operation: Operation, name: &str, id: [u8; 16]) -> Result<Topic, i16> {
     if !name.is_empty() {
         check(session, operation, &Resource::topic(name))?;
@@ -31,10 +34,11 @@ pub(crate) fn topic_of(session: &Session, operation: Operation, name: &str, id: 
     Ok(topic)
 }
 
-/// Refuses a client that does not know who leads the partition; an epoch of -1 says nothing about it.
+/// Checks that this node leads the partition and that `epoch` is the current leader epoch. An epoch of -1 always
+/// matches.
 ///
 /// # Errors
-/// Kafka's code.
+/// `NOT_LEADER_OR_FOLLOWER`, `FENCED_LEADER_EPOCH` or `UNKNOWN_LEADER_EPOCH`.
 pub(crate) fn check_leader(session: &Session, topic: &Topic, partition: i32, epoch: i32) -> Result<(), i16> {
     session.leaders().check((topic.id(), partition.cast_unsigned()), session.client_id(), epoch)
 }

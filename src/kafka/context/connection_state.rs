@@ -8,17 +8,17 @@ use crate::broker::listener_stats::ClientSnapshot;
 use crate::net::security::auth_state::Standing;
 use crate::platform::sync::plain::Mutex;
 
-/// The other end of a connection, for as long as it lasts.
+/// Per-connection state that lasts across requests.
 #[derive(Debug)]
 pub(crate) struct Peer {
     pub(super) address: SocketAddr,
-    /// Where it has reached us.
+    /// The local host and port that the client connected to.
     pub(super) reached: (String, u16),
-    /// What it calls itself. Guards only itself.
+    /// The most recent `client.id`. This lock guards no other data.
     pub(super) client_id: Mutex<Arc<str>>,
-    /// Guards only itself.
+    /// The authentication state. This lock guards no other data.
     pub(super) standing: Mutex<Standing>,
-    /// What one request has left for the next.
+    /// A value that one request has cached for the next.
     pub(super) kept: Mutex<Option<Box<dyn Any + Send>>>,
 }
 
@@ -29,7 +29,7 @@ impl Peer {
         Self { address, reached, client_id, standing: Mutex::new(standing), kept: Mutex::new(None) }
     }
 
-    /// Notes what it calls itself.
+    /// Records the `client.id` of the latest request.
     pub(crate) fn call(&self, client_id: &Arc<str>) {
         let mut known = self.client_id.lock();
         if !Arc::ptr_eq(&known, client_id) {
@@ -37,7 +37,7 @@ impl Peer {
         }
     }
 
-    /// Who it is, for people.
+    /// Returns the client's ID, principal and address for monitoring.
     pub(crate) fn tell(&self) -> ClientSnapshot {
         ClientSnapshot {
             client_id: self.client_id.lock().to_string(),
@@ -46,20 +46,20 @@ impl Peer {
         }
     }
 
-    /// Whether the client has been let in.
+    /// Returns whether the client has authenticated.
     pub(crate) fn is_known(&self) -> bool {
         self.standing.lock().is_known()
     }
 
-    /// Whether what comes next is a part of its login and no request.
+    /// Returns whether the next frame is a raw SASL token rather than a request.
     pub(crate) fn expects_token(&self) -> bool {
         self.standing.lock().expects_token()
     }
 
-    /// Lets go of what was kept for the next request: it does not seem to come.
+    /// Drops the value cached for the next request. Called when the connection is idle.
     pub(crate) fn rest(&self) {
         let kept = self.kept.lock().take();
-        // Not under the lock: it may be large.
+        // Drop the value outside the lock, because it may be large.
         drop(kept);
     }
 }

@@ -4,19 +4,19 @@ use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 
-/// A task without an answer.
+/// A boxed future with no output.
 pub(crate) type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// What requests need of the machine: threads and time. The transport has it.
+/// The blocking threads and timers that request handlers use. The transport layer implements this trait.
 pub(crate) trait Host: Send + Sync {
-    /// Calls `work` once, where it may wait without holding up others.
+    /// Calls `work` once, on a thread where it can block without delaying other requests.
     fn block<'a>(&'a self, work: &'a mut (dyn FnMut() + Send)) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
-    /// The same for what takes the processor and not the disk: one at a time, where there may be many.
+    /// Calls CPU-bound `work` once. An implementation runs only one such call at a time, however many are waiting.
     fn compute<'a>(&'a self, work: &'a mut (dyn FnMut() + Send)) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
         self.block(work)
     }
-    /// Whether [`block`](Self::block) would have to wait for its turn.
+    /// Returns whether a call of [`block`](Self::block) would have to queue.
     fn is_busy(&self) -> bool;
-    /// Is ready when the time has passed.
+    /// Returns a future that completes after `time`.
     fn sleep(&self, time: Duration) -> Task;
 }

@@ -1,9 +1,8 @@
-//! What a request finds when it arrives: the broker, the port it came through, who sent it, and what of the machine a
-//! handler may use.
+//! The context of a request: the broker, the listener's settings, the client's identity, and the executor.
 //!
-//! Who holds what: the ports of a broker are [attached](crate::broker::extensions::Attached) to it and hold the [`Served`], which
-//! holds the broker's parts. Between two requests a connection holds none of it. So when a broker is dropped, its
-//! directory is free as soon as the requests under way have ended, and those are cut short.
+//! Ownership: listeners are [services](crate::broker::extensions::BrokerService) of the broker and hold the
+//! [`ServerState`], which holds the broker's internals. A connection holds none of these between requests. Dropping a
+//! broker cancels the requests in flight, and its data directory is unlocked as soon as they have ended.
 
 pub(crate) mod executor;
 pub(crate) mod settings;
@@ -43,8 +42,8 @@ use crate::platform::sync::plain::MutexGuard;
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::platform::time::Clock;
 
-/// What a handler is given beside the request. A `Session` lasts for one request; what is to last longer lives in
-/// [`of_broker`](Self::of_broker), or is [kept](Self::keep) for the next.
+/// The context that a handler receives with each request. It lives for one request. Longer-lived state belongs in
+/// [`of_broker`](Self::of_broker), or is cached for the next request with [`keep`](Self::keep).
 #[derive(Debug)]
 pub(crate) struct Session {
     served: Arc<Served>,
@@ -53,7 +52,7 @@ pub(crate) struct Session {
     caller: Caller,
     client_id: Arc<str>,
     is_last: AtomicBool,
-    /// How long the client is to be quiet after this request, in ms.
+    /// Throttle time to apply to the client after this request, in milliseconds.
     pause: AtomicU64,
 }
 
@@ -64,58 +63,58 @@ impl Session {
         Self { served, port, peer, caller, client_id, is_last: AtomicBool::new(false), pause: AtomicU64::new(0) }
     }
 
-    /// In whose name the request is answered: what they may do is asked by the handlers, since
-    /// [`broker`](Self::broker) is the program's own.
+    /// Returns the client's identity. Handlers must authorize every operation against it, because calls on
+    /// [`broker`](Self::broker) run with the application's full rights.
     pub(crate) fn caller(&self) -> &Caller {
         &self.caller
     }
 
-    /// The broker, for calls as a program in this process would make them.
+    /// Returns the broker. Calls on it are in-process calls, without authorization checks.
     pub(crate) fn broker(&self) -> &Broker {
         &self.served.broker
     }
 
-    /// Its topics.
+    /// Returns the broker's topic registry.
     pub(crate) fn registry(&self) -> &Arc<Registry> {
         self.served.broker.registry()
     }
 
-    /// Its groups, and what they have committed.
+    /// Returns the broker's group coordinator, which also holds the committed offsets.
     pub(crate) fn groups(&self) -> &Arc<Groups> {
         self.served.broker.all_groups()
     }
 
-    /// Where timestamps come from.
+    /// Returns the broker's clock.
     pub(crate) fn clock(&self) -> &Clock {
         &self.registry().home().clock
     }
 
-    /// The topic of this name, opened if need be. It is not made: that is Metadata's to do, where the policy says so.
+    /// Opens the topic with this name. Never creates it: only the Metadata handler auto-creates topics.
     ///
     /// # Errors
-    /// [`Error::InvalidName`] also for the broker's own topics, [`Error::UnknownTopic`], and why it cannot be opened.
+    /// [`Error::InvalidName`] (also for internal topics), [`Error::UnknownTopic`], or the error from opening the topic.
     pub(crate) fn topic(&self, name: &str) -> Result<Topic> {
         self.broker().topic(name).open()
     }
 
-    /// The topic with this id, opened if need be.
+    /// Opens the topic with this ID.
     ///
     /// # Errors
     /// As [`topic`](Self::topic).
     pub(crate) fn topic_by_id(&self, id: TopicId) -> Result<Topic> {
         let topic = self.topic(self.name_of(id)?.as_str())?;
-        // Deleted and made anew since.
+        // The topic may have been deleted and recreated since the name lookup.
         if topic.id() == id { Ok(topic) } else { Err(Error::UnknownTopic { topic: id.to_string() }) }
     }
 
-    /// The name of the topic with this id.
+    /// Returns the name of the topic with this ID.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`].
     pub(crate) fn name_of(&self, id: TopicId) -> Result<TopicName> {
         let version = self.registry().version();
         let mut names = self.served.names.lock();
-        // Not for each id that is not there: a request may have many.
+        // Rebuild the cache only when the registry has changed, not on every miss: a request may have many unknown IDs.
         if names.version != Some(version) {
             let by_id = self.registry().names_with_ids().into_iter().map(|(name, id)| (id, name)).collect();
             *names = Names { version: Some(version), by_id };
@@ -123,59 +122,59 @@ impl Session {
         names.by_id.get(&id).cloned().ok_or_else(|| Error::UnknownTopic { topic: id.to_string() })
     }
 
-    /// What the client calls itself; empty if it has not said.
+    /// Returns the request's `client.id`, which is empty if the client sent none.
     pub(crate) fn client_id(&self) -> &str {
         &self.client_id
     }
 
-    /// Who the client is, or how far it has come in proving that.
+    /// Locks and returns the connection's authentication state.
     pub(crate) fn standing(&self) -> MutexGuard<'_, Standing> {
         self.peer.standing.lock()
     }
 
-    /// Whether the client may ask for whatever there is.
+    /// Returns whether the connection's authentication state allows requests of every API.
     pub(crate) fn is_served(&self) -> bool {
         self.standing().is_served(self.clock().uptime())
     }
 
-    /// Whether nobody here knows who the client is by now, and what it may do: a cluster may have changed that, and this node
-    /// has not heard from it for too long.
+    /// Returns whether this node's users and ACLs are too stale to authorize the client, because the node has been
+    /// without a quorum for too long. Super users are exempt.
     pub(crate) fn is_in_doubt(&self) -> bool {
         let guard = &self.registry().home().guard;
         guard.is_in_doubt() && !self.caller.principal().is_some_and(|principal| guard.is_super(principal))
     }
 
-    /// How clients log in at this port, if they have to.
+    /// Returns the listener's SASL settings, or `None` if it does not require SASL.
     pub(crate) fn sasl(&self) -> Option<&Sasl> {
         self.port.sasl.as_ref()
     }
 
-    /// Has the connection closed after this request, since its client is not let in.
+    /// Marks authentication as failed, and closes the connection after this request.
     pub(crate) fn turn_away(&self) {
         self.standing().turn_away();
         self.hang_up();
     }
 
-    /// Where the client is.
+    /// Returns the client's address.
     pub(crate) fn peer(&self) -> SocketAddr {
         self.peer.address
     }
 
-    /// This node's number; -1 while it waits for one.
+    /// Returns this node's ID, or -1 if the cluster has not assigned one yet.
     pub(crate) fn node_id(&self) -> i32 {
         self.served.nodes.as_ref().map_or(NODE_ID, |nodes| nodes.seat().map_or(-1, |seat| seat.node))
     }
 
-    /// The cluster that this node is part of, if it is not alone.
+    /// Returns the cluster view, or `None` on a standalone broker.
     pub(crate) fn cluster(&self) -> Option<&dyn Nodes> {
         self.served.nodes.as_deref()
     }
 
-    /// The nodes that clients can reach: this one, or all of its cluster.
+    /// Returns the nodes that clients can reach, including this one, ordered by node ID.
     pub(crate) fn nodes(&self) -> Vec<Node> {
         let mut all = self.served.nodes.as_ref().map(|nodes| nodes.all()).unwrap_or_default();
         let id = self.node_id();
-        // The others may not have heard of its port yet.
+        // This node's listener address may not be in the cluster metadata yet.
         if id >= 0 && all.iter().all(|node| node.id != id) {
             let (host, port) = self.advertised();
             all.push(Node { id, name: None, host: host.into(), port });
@@ -184,105 +183,107 @@ impl Session {
         all
     }
 
-    /// How many nodes have each partition.
+    /// Returns the number of replicas of each partition.
     pub(crate) fn replicas(&self) -> usize {
         self.served.nodes.as_ref().map_or(1, |nodes| self.nodes().len().min(nodes.replication_factor() as usize))
     }
 
-    /// The node that coordinates groups and transactions, and is the controller; `None` while one is being elected.
+    /// Returns the ID of the node that is the group coordinator, transaction coordinator and controller, or `None`
+    /// during an election.
     pub(crate) fn coordinator(&self) -> Option<i32> {
         self.served.nodes.as_ref().map_or(Some(NODE_ID), |nodes| nodes.leadership(FIRST_SHARD).leader)
     }
 
-    /// Whether that is this one.
+    /// Returns whether this node is the group and transaction coordinator.
     pub(crate) fn coordinates(&self) -> bool {
         self.served.nodes.as_ref().is_none_or(|nodes| nodes.leads(FIRST_SHARD).is_some())
     }
 
-    /// Who leads its partitions, as clients see it.
+    /// Returns the partition leaders as clients see them.
     pub(crate) fn leaders(&self) -> &Leaders {
         &self.served.leaders
     }
 
-    /// The cluster's name, as clients see it.
+    /// Returns the cluster ID in the form that Kafka clients expect.
     pub(crate) fn cluster_id(&self) -> Cow<'_, str> {
         let seat = self.served.nodes.as_ref().and_then(|nodes| nodes.seat());
         seat.map_or(Cow::Borrowed(&self.served.cluster_id), |seat| Cow::Owned(cluster_id(seat.cluster)))
     }
 
-    /// Host and port that clients are told to connect to: where this one did, unless the port was told otherwise.
+    /// Returns the host and port to advertise: the configured address, or else the one that this client connected to.
     pub(crate) fn advertised(&self) -> (&str, u16) {
         let (host, port) = self.port.advertised.as_ref().unwrap_or(&self.peer.reached);
         (host, *port)
     }
 
-    /// What a request may ask for.
+    /// Returns the listener's request limits.
     pub(crate) fn limits(&self) -> &Limits {
         &self.port.limits
     }
 
-    /// A thing that the broker has one of, such as a coordinator's state; made by whoever comes first, gone with the
-    /// broker. It must not hold a `Session`, and `make` must not ask for another such thing.
+    /// Returns the broker-wide instance of `T`, such as a coordinator's state, and creates it on first use. The
+    /// instance is dropped with the broker. It must not hold a `RequestContext`, and `make` must not call this
+    /// function.
     pub(crate) fn of_broker<T: Any + Send + Sync>(&self, make: impl FnOnce() -> T) -> Arc<T> {
         self.served.of_broker(make)
     }
 
-    /// Keeps something alive for the connection's next request, which would have to open it again, instead of what was
-    /// kept before. It goes when the connection is quiet for a while.
+    /// Caches a value on the connection so that the next request does not have to reopen it. Replaces any earlier
+    /// value. The value is dropped when the connection becomes idle.
     pub(crate) fn keep(&self, what: impl Any + Send) {
         let before = self.peer.kept.lock().replace(Box::new(what));
         drop(before);
     }
 
-    /// Counts what the client sends, reads or asks.
+    /// Returns a meter that charges this client's usage to the given quota type.
     pub(crate) fn meter(&self, measure: Measure, topic: Option<&TopicName>) -> Meter {
         let payer = |who: &Principal| Payer { principal: who.clone(), client: Arc::clone(&self.client_id) };
         let payer = self.caller.principal().map(payer);
         Meter::new(&self.registry().home().limiter, measure, payer, topic.cloned())
     }
 
-    /// Counts something that has passed, and has the client be quiet until it is made good.
+    /// Charges `amount` to the client's quota, and throttles the client if the quota is exceeded.
     pub(crate) fn charge(&self, meter: &mut Meter, amount: usize) {
-        // What a change of the quotas has set to nothing meanwhile is refused from the next request on.
+        // If the quota was set to zero during this request, rejection starts with the next request.
         if meter.left().is_ok() {
             meter.charge(amount);
             self.throttle(meter.left_as_seen());
         }
     }
 
-    /// Has the client be quiet for so long after this request, at least.
+    /// Throttles the client for at least `pause` after this request.
     pub(crate) fn throttle(&self, pause: Duration) {
         if !pause.is_zero() {
             let ms = u64::try_from(pause.as_micros().div_ceil(1000)).unwrap_or(u64::MAX);
-            // Relaxed: it is read by the task that has written it.
+            // Relaxed: only the task that handles this request reads and writes the value.
             self.pause.fetch_max(ms, Ordering::Relaxed);
         }
     }
 
-    /// How long the client is to be quiet.
+    /// Returns the throttle time for this request.
     pub(crate) fn pause(&self) -> Duration {
-        // Relaxed: as above.
+        // Relaxed: only the task that handles this request reads and writes the value.
         Duration::from_millis(self.pause.load(Ordering::Relaxed))
     }
 
-    /// Has the connection closed after this request: for clients that would not read what is wrong.
+    /// Closes the connection after this request. Used for clients that would not see an error response.
     pub(crate) fn hang_up(&self) {
-        // Relaxed: it is read by the task that has written it.
+        // Relaxed: only the task that handles this request reads and writes the flag.
         self.is_last.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the connection is to be closed.
+    /// Returns whether the connection must be closed after this request.
     pub(crate) fn is_last(&self) -> bool {
-        // Relaxed: as above.
+        // Relaxed: only the task that handles this request reads and writes the flag.
         self.is_last.load(Ordering::Relaxed)
     }
 
-    /// Whether [`blocking`](Self::blocking) would have to wait for its turn.
+    /// Returns whether a call of [`blocking`](Self::blocking) would have to queue.
     pub(crate) fn is_busy(&self) -> bool {
         self.served.host.is_busy()
     }
 
-    /// Lets other requests have the thread, if there are any.
+    /// Yields once to the executor, so that other requests can run on this thread.
     pub(crate) async fn let_others(&self) {
         let mut has_yielded = false;
         poll_fn(|cx| {
@@ -295,22 +296,22 @@ impl Session {
         .await;
     }
 
-    /// Does what may wait for the disk, or takes long, so that it holds up nobody else's requests. It may borrow.
-    /// Where there is a way to wait as a task, that is cheaper. Only so many do it at a time; the others wait as tasks.
+    /// Runs blocking or slow `work` without delaying other requests. The closure may borrow. Concurrent calls are
+    /// limited, and excess calls wait asynchronously. Prefer an async API where one exists, because that is cheaper.
     pub(crate) async fn blocking<R: Send>(&self, work: impl FnOnce() -> R + Send) -> R {
         self.served.blocking(work).await
     }
 
-    /// Does what takes the processor long, and what strangers can ask for: one at a time, so that a crowd of them does
-    /// not take more than one of the processors. It may borrow.
+    /// Runs CPU-heavy `work` that unauthenticated clients can trigger. Calls run one at a time, so a flood of them
+    /// occupies at most one core. The closure may borrow.
     pub(crate) async fn compute<R: Send>(&self, work: impl FnOnce() -> R + Send) -> R {
         let (mut work, mut done) = (Some(work), None);
         self.served.host.compute(&mut || done = work.take().map(|work| work())).await;
-        done.expect("the host calls it once")
+        done.expect("the executor runs the closure exactly once")
     }
 
-    /// Waits for `future`, but no longer than `duration`: `None` then. It is asked at least once. A clock that is moved
-    /// by hand can end it earlier, but not hold it up: the client has a clock of its own.
+    /// Awaits `future` for at most `duration`, and returns `None` on timeout. The future is polled at least once. A
+    /// manual clock can end the wait early but cannot extend it, because the client's own timeouts run in real time.
     pub(crate) async fn timeout<F: Future>(&self, duration: Duration, future: F) -> Option<F::Output> {
         let mut future = pin!(future);
         let mut sleep = None;
@@ -318,7 +319,7 @@ impl Session {
             if let Poll::Ready(output) = future.as_mut().poll(cx) {
                 return Poll::Ready(Some(output));
             }
-            // Most are ready at once and need no timer.
+            // Most futures are ready immediately, so the timer is created lazily.
             let (sleep, moved) = sleep.get_or_insert_with(|| {
                 let until = self.clock().uptime().saturating_add(duration);
                 let moved = self.clock().is_manual().then(|| Box::pin(self.until_moved(until)));
@@ -332,7 +333,7 @@ impl Session {
         .await
     }
 
-    /// Waits until the broker's clock is that far, however it goes.
+    /// Waits until the broker's clock, real or manual, reaches `uptime`.
     pub(crate) async fn sleep_until(&self, uptime: Duration) {
         if self.clock().is_manual() {
             self.until_moved(uptime).await;

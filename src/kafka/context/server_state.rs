@@ -18,12 +18,12 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Watcher;
 use crate::ring::Notify;
 
-/// What all ports of a broker share.
+/// State shared by all listeners of a broker.
 pub(crate) struct Served {
     pub(super) broker: Broker,
-    /// Those with whom it is a cluster, if it is not alone.
+    /// The cluster view, or `None` on a standalone broker.
     pub(super) nodes: Option<Arc<dyn Nodes>>,
-    /// Its name as long as it is alone.
+    /// The cluster ID that a standalone broker reports.
     pub(super) cluster_id: String,
     pub(super) host: Box<dyn Host>,
     pub(super) names: Mutex<Names>,
@@ -32,7 +32,7 @@ pub(crate) struct Served {
     pub(crate) leaders: Leaders,
 }
 
-/// News whenever the broker's clock was moved by hand.
+/// Notification that fires whenever the broker's manual clock is advanced.
 #[derive(Debug)]
 pub(super) struct Moves(pub(super) Notify);
 
@@ -42,7 +42,7 @@ impl Watcher for Moves {
     }
 }
 
-/// Names of topics by their ids, as they were at a version of the registry.
+/// Cache of topic names by ID, valid for one version of the topic registry.
 #[derive(Default)]
 pub(super) struct Names {
     pub(super) version: Option<u64>,
@@ -50,12 +50,12 @@ pub(super) struct Names {
 }
 
 impl Served {
-    /// Holds a [detached](Broker::detached) one of `broker`.
+    /// Creates the state, which holds a [detached](Broker::detached) handle of `broker`.
     pub(crate) fn new(broker: &Broker, host: Box<dyn Host>) -> Self {
         let nodes = broker.if_attached::<Membership>().map(|membership| Arc::clone(&membership.0));
         let broker = broker.detached();
         let home = broker.registry().home();
-        // A directory that cannot be written is served as well, under a name for this time.
+        // If the data directory is not writable, use a random cluster ID for this run.
         let id = home.meta.cluster_id().unwrap_or_else(|_| home.fs.random().into());
         let cluster_id = cluster_id(id);
         let moves = Arc::new(Moves(Notify::new()));
@@ -66,26 +66,26 @@ impl Served {
         Self { broker, nodes, cluster_id, host, names, extensions, moves, leaders }
     }
 
-    /// The broker, for calls as a program in this process would make them.
+    /// Returns the broker. Calls on it are in-process calls, without authorization checks.
     pub(crate) fn broker(&self) -> &Broker {
         &self.broker
     }
 
-    /// Those with whom it is a cluster, if it is not alone.
+    /// Returns the cluster view, or `None` on a standalone broker.
     pub(crate) fn nodes(&self) -> Option<&Arc<dyn Nodes>> {
         self.nodes.as_ref()
     }
 
-    /// As [`Session::of_broker`].
+    /// Returns the broker-wide instance of `T`, creating it on first use. See [`RequestContext::of_broker`].
     pub(crate) fn of_broker<T: Any + Send + Sync>(&self, make: impl FnOnce() -> T) -> Arc<T> {
         self.extensions.get_or_insert(make)
     }
 
-    /// As [`Session::blocking`].
+    /// Runs blocking `work` without delaying other requests. See [`RequestContext::blocking`].
     pub(crate) async fn blocking<R: Send>(&self, work: impl FnOnce() -> R + Send) -> R {
         let (mut work, mut done) = (Some(work), None);
         self.host.block(&mut || done = work.take().map(|work| work())).await;
-        done.expect("the host calls it once")
+        done.expect("the executor runs the closure exactly once")
     }
 }
 
@@ -95,7 +95,7 @@ impl fmt::Debug for Served {
     }
 }
 
-/// 128 bits as Kafka writes them: 22 letters of URL-safe base64.
+/// Formats a cluster ID as Kafka does: 22 characters of URL-safe base64.
 pub(super) fn cluster_id(bits: u128) -> String {
     URL_SAFE_NO_PAD.encode(bits.to_be_bytes())
 }

@@ -6,28 +6,29 @@ use std::time::Duration;
 use crate::net::http::endpoints::Pages;
 use crate::net::security::sasl::Sasl;
 
-/// What a port was opened with, as far as requests are concerned.
+/// The listener settings that request handlers need.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PortSettings {
     pub(crate) advertised: Option<(String, u16)>,
     pub(crate) sasl: Option<Sasl>,
     pub(crate) limits: Limits,
-    /// What is served there to browsers and monitoring; `None` where Kafka's clients are.
+    /// The handler of an HTTP listener, or `None` for a Kafka listener.
     pub(crate) pages: Option<Arc<dyn Pages>>,
 }
 
-/// What a request may ask for at most.
+/// A listener's limits on requests.
 #[derive(Clone, Debug)]
 pub(crate) struct Limits {
-    /// Bytes of a request, and so of a batch in it. Kafka's `socket.request.max.bytes`.
+    /// Maximum request size in bytes, which also bounds a batch. Kafka's `socket.request.max.bytes`.
     pub(crate) request_bytes: usize,
-    /// Bytes of records in one answer to a fetch, but for a first batch that is larger. Kafka's `fetch.max.bytes`.
+    /// Maximum bytes of records in a Fetch response. A larger first batch is still returned. Kafka's `fetch.max.bytes`.
     pub(crate) fetch_bytes: usize,
-    /// Bytes that the compressed batches of one request may come to, together. What one may come to is bounded besides.
+    /// Maximum total decompressed size of the batches in one request. Each batch also has its own limit.
     pub(crate) unpacked_bytes: usize,
-    /// The longest that a request may wait for news.
+    /// Maximum time that a request may wait, for example for new records.
     pub(crate) wait: Duration,
-    /// Whether a topic may be asked to have more replicas than the one that there is: it gets one.
+    /// Whether to accept a replication factor that is higher than the broker can provide, instead of rejecting the
+    /// topic.
     pub(crate) any_replication_factor: bool,
     /// Kafka's `group.initial.rebalance.delay.ms`.
     pub(crate) initial_rebalance_delay: Duration,

@@ -23,32 +23,32 @@ impl Host for Inline {
 }
 
 impl Session {
-    /// What the broker's ports share.
+    /// Returns the state shared by the broker's listeners.
     pub(crate) fn served(&self) -> &Served {
         &self.served
     }
 
-    /// A session of a client on this machine, at port 9092 of this broker.
+    /// Creates a context for a loopback client connected to port 9092 of `broker`.
     pub(crate) fn for_test(broker: &Broker) -> Self {
         Self::with_limits(broker, Limits::default())
     }
 
-    /// What was kept for the next request, if it is of this type.
+    /// Returns the value cached for the next request, if it has type `T`.
     pub(crate) fn kept<T: Any + Clone>(&self) -> Option<T> {
         self.peer.kept.lock().as_ref()?.downcast_ref().cloned()
     }
 
-    /// As if the client had said nothing for a while.
+    /// Drops the cached value, as if the connection had become idle.
     pub(crate) fn rest(&self) {
         self.peer.rest();
     }
 
-    /// The same at a port with other limits.
+    /// Creates a test context with the given request limits.
     pub(crate) fn with_limits(broker: &Broker, limits: Limits) -> Self {
         Self::at(broker, limits, None)
     }
 
-    /// The same at a port where clients have to log in.
+    /// Creates a test context for a listener that requires SASL.
     pub(crate) fn with_sasl(broker: &Broker, sasl: Sasl) -> Self {
         Self::at(broker, Limits::default(), Some(sasl))
     }
@@ -67,14 +67,14 @@ struct Woken(AtomicBool);
 
 impl Wake for Woken {
     fn wake(self: Arc<Self>) {
-        self.0.store(true, Ordering::SeqCst); // SeqCst: as below
+        self.0.store(true, Ordering::SeqCst); // SeqCst: pairs with the swap in `run`
     }
 }
 
-/// The answer of a future that waits for nobody but [`Session::timeout`].
+/// Polls `future` to completion. The future may only yield or wait in [`RequestContext::timeout`].
 ///
 /// # Panics
-/// If it waits.
+/// If the future waits for anything else.
 pub(crate) fn run<F: Future>(future: F) -> F::Output {
     let woken = Arc::new(Woken(AtomicBool::new(false)));
     let waker = Waker::from(Arc::clone(&woken));
@@ -82,9 +82,9 @@ pub(crate) fn run<F: Future>(future: F) -> F::Output {
     loop {
         match future.as_mut().poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(output) => return output,
-            // It has let others go first. SeqCst: a test's switch.
+            // The future yielded. SeqCst: pairs with the store in `wake`.
             Poll::Pending if woken.0.swap(false, Ordering::SeqCst) => {}
-            Poll::Pending => panic!("it waits for somebody else"),
+            Poll::Pending => panic!("the future is pending, and nothing in this test will wake it"),
         }
     }
 }

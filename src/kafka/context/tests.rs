@@ -5,7 +5,7 @@ use super::*;
 use crate::kafka::context::server_state::cluster_id;
 
 #[test]
-fn a_session_leads_to_the_broker_s_topics_by_name_and_by_id() {
+fn context_resolves_topics_by_name_and_id() {
     let broker = Broker::in_memory().unwrap();
     let orders = broker.topic("orders").create().unwrap();
     let session = Session::for_test(&broker);
@@ -13,7 +13,7 @@ fn a_session_leads_to_the_broker_s_topics_by_name_and_by_id() {
     assert_eq!(session.topic_by_id(orders.id()).unwrap().name(), orders.name());
     assert_eq!(session.topic_by_id(TopicId(0)).unwrap_err().kind(), "unknown_topic");
 
-    // One made anew under the name is another one.
+    // A recreated topic has a new ID.
     broker.delete_topic("orders").unwrap();
     let again = broker.topic("orders").create().unwrap();
     assert_eq!(session.name_of(orders.id()).unwrap_err().kind(), "unknown_topic");
@@ -21,7 +21,7 @@ fn a_session_leads_to_the_broker_s_topics_by_name_and_by_id() {
 }
 
 #[test]
-fn work_may_borrow_and_a_timeout_asks_once() {
+fn blocking_work_borrows_and_timeout_polls_once() {
     let session = Session::for_test(&Broker::in_memory().unwrap());
     let borrowed = String::from("orders");
     assert_eq!(run(session.blocking(|| borrowed.len())), 6);
@@ -30,7 +30,7 @@ fn work_may_borrow_and_a_timeout_asks_once() {
 }
 
 #[test]
-fn a_broker_has_one_thing_of_a_type_for_all_connections() {
+fn of_broker_shares_one_instance_across_connections() {
     let session = Session::for_test(&Broker::in_memory().unwrap());
     let other = Session {
         peer: Arc::new(Peer::new(session.peer(), session.peer(), Standing::default())),
@@ -42,7 +42,7 @@ fn a_broker_has_one_thing_of_a_type_for_all_connections() {
 }
 
 #[test]
-fn a_cluster_has_one_id_for_as_long_as_its_directory_lasts() {
+fn cluster_id_persists_with_data_directory() {
     let id = |fs: &crate::platform::fs::Simulated| {
         let builder = Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0);
         let broker = builder.open().unwrap();
@@ -59,7 +59,7 @@ fn a_cluster_has_one_id_for_as_long_as_its_directory_lasts() {
 }
 
 #[test]
-fn a_cluster_s_id_is_all_of_its_bits() {
+fn cluster_id_encodes_all_128_bits() {
     assert_eq!(cluster_id(0), "A".repeat(22));
     assert_eq!(cluster_id(u128::MAX), format!("{}w", "_".repeat(21)));
     assert_eq!(cluster_id(0x0001_0203_0405_0607_0809_0a0b_0c0d_0e0f), "AAECAwQFBgcICQoLDA0ODw");

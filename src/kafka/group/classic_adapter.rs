@@ -1,15 +1,15 @@
-//! Clients of the classic protocol as members of a group that consumers of this process read for too.
+//! Lets classic-protocol Kafka clients share a group with in-process consumers.
 //!
-//! Kafka's clients share out among themselves: one leads. Here the server does, and each client is a
-//! [`Membership`] like any consumer; so groups may have members of all kinds, and there is one truth of who owns what.
-//! What lies between the two protocols is this:
+//! In Kafka's classic protocol, one client computes the assignment. Here the broker does, and each client is a
+//! [`LocalMember`] like an in-process consumer. A group can therefore mix member types, with one source of truth for
+//! partition ownership. The adapter bridges these differences:
 //!
-//! - A client hears what is its own only when all clients have joined anew. Whenever what it should have is not what it
-//!   was told, they are to: [`Guests::have_news`].
-//! - A client has given something up once it joins without it. Until then it may be working on it, and nobody else is
-//!   granted it. Clients of eager protocols have nothing in hand when they join.
-//! - Shares are not handed out while a consumer of this process is about to give something up that a client should
-//!   get, for a few seconds: else the clients would have to join once more for it.
+//! - A client learns its assignment only after all clients have rejoined. A rebalance is needed whenever a client's
+//!   target assignment differs from the one it was sent: see [`ClassicAdapter::needs_rebalance`].
+//! - A client has released a partition once it rejoins without it. Until then it may still be processing the partition,
+//!   so no other member gets it. Clients with an eager assignor own nothing when they join.
+//! - Assignments are delayed for a few seconds while an in-process consumer is releasing a partition that a client
+//!   should get. This saves the clients a second rebalance.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,19 +34,19 @@ use crate::kafka::protocol::messages::consumer_protocol::{
 };
 use crate::kafka::protocol::wire::{Field, Reader, WireError, Writer};
 
-/// The clients in one group.
+/// Adapter that makes the classic-protocol clients of one group members of the broker's native group.
 #[derive(Debug)]
 pub(crate) struct Guests {
     groups: Arc<Groups>,
     registry: Arc<Registry>,
     group: String,
-    /// The classic generation that is being shared out, or was last.
+    /// The classic generation of the current or latest assignment.
     generation: i32,
-    /// Until when this generation's shares wait for consumers of this process.
+    /// Deadline until which this generation's assignment waits for in-process consumers to release partitions.
     patient_until: Duration,
-    /// The group's version and the registry's, when somebody last listened.
+    /// The group version and the topic registry version at the last check for changes.
     seen: Option<(u64, u64)>,
-    /// By the numbers that the classic protocol knows them by.
+    /// The members, by their [`Member::number`].
     guests: BTreeMap<u64, Guest>,
 }
 
@@ -55,24 +55,24 @@ struct Guest {
     membership: Arc<Membership>,
     assignor: Assignor,
     topics: BTreeSet<String>,
-    /// What is its own and stays so.
+    /// The partitions that the member owns and is not asked to revoke.
     share: BTreeSet<TopicIdPartition>,
-    /// What the client was last told.
+    /// The assignment last sent to the client.
     told: BTreeSet<TopicIdPartition>,
-    /// What the client may be working on.
+    /// The partitions that the client may still be processing.
     in_hand: BTreeSet<TopicIdPartition>,
-    /// What is to be another's once the client has joined without it.
+    /// Revoked partitions, which are released once the client rejoins without them.
     leaving: BTreeSet<TopicIdPartition>,
 }
 
-/// How long shares wait for consumers of this process. Clients wait at least ten seconds for an answer.
+/// Maximum time that an assignment waits for in-process consumers. Clients wait at least ten seconds for a response.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The assignor that a classic protocol's name stands for; `None` for those that the server does not know.
+/// Returns the broker-side assignor for a classic protocol name, or `None` if the broker does not implement it.
 pub(crate) fn assignor(protocol: &str) -> Option<Assignor> {
     Some(match protocol {
         "range" => Assignor::Range,
-        // The second name is kafkajs'.
+        // KafkaJS uses the second name.
         "roundrobin" | "RoundRobinAssigner" => Assignor::RoundRobin,
         "sticky" => Assignor::Sticky,
         "cooperative-sticky" => Assignor::CooperativeSticky,
@@ -81,7 +81,7 @@ pub(crate) fn assignor(protocol: &str) -> Option<Assignor> {
 }
 
 impl Guests {
-    /// No clients yet.
+    /// Creates an adapter with no members.
     pub(crate) fn new(groups: Arc<Groups>, registry: Arc<Registry>, group: &str) -> Self {
         Self {
             groups,
@@ -131,10 +131,11 @@ impl Guests {
         Some(StoredGuest { owner: membership.id(), assigned: told.clone(), in_use: in_hand.clone() })
     }
 
-    /// Shares out among the clients of a new generation, each by its name; `None` as long as that had better wait.
+    /// Returns the encoded assignments of the current generation by member ID, or `None` while waiting for in-process
+    /// consumers to release partitions.
     ///
     /// # Errors
-    /// Why they cannot be members: a queue has the group, or the committed offsets cannot be read.
+    /// Fails if a queue has exclusive use of the group, or the committed offsets cannot be read.
     pub(crate) fn share_out(&mut self, now: Duration, classic: &Classic) -> Result<Option<BTreeMap<String, Vec<u8>>>> {
         if self.generation != classic.generation() {
             self.seat(classic)?;
@@ -159,10 +160,10 @@ impl Guests {
         Ok(Some(shares))
     }
 
-    /// Whether the clients are to join anew, since one of them should have something else than it was told.
+    /// Returns whether any client's target assignment differs from the one it was sent.
     ///
     /// # Errors
-    /// As [`share_out`](Self::share_out).
+    /// As [`assign`](Self::assign).
     pub(crate) fn have_news(&mut self, classic: &Classic) -> Result<bool> {
         if classic.members().len() < self.guests.len() {
             self.keep(classic);
@@ -183,31 +184,32 @@ impl Guests {
         Ok(self.guests.values().any(|guest| guest.share != guest.told))
     }
 
-    /// Has consumers of this process evicted that are late, though no other polls.
+    /// Evicts timed-out in-process consumers, even if no other consumer is polling.
     pub(crate) fn tick(&self) {
         self.guests.values().take(1).for_each(|guest| guest.membership.tick());
     }
 
-    /// Notes what a client commits. Which were noted, and what is to be synced.
+    /// Appends a client's offset commits. Returns the changelog offset to sync to, and whether each commit was
+    /// accepted.
     ///
     /// # Errors
-    /// As an append.
+    /// Fails if the append fails.
     pub(crate) fn note(&self, classic: &Classic, member: &str, notes: &[Note<'_>]) -> Result<(Offset, Vec<bool>)> {
         let number = classic.members().find(|(id, _)| *id == member).map(|(_, member)| member.number);
         match number.and_then(|number| self.guests.get(&number)) {
             Some(guest) => guest.membership.note(notes),
-            // Nothing is its own yet.
+            // The member owns no partitions yet.
             None => Ok((0, vec![false; notes.len()])),
         }
     }
 
-    /// Has those leave that the classic protocol has taken out.
+    /// Removes the members that are no longer in the classic group.
     fn keep(&mut self, classic: &Classic) {
         let there: BTreeSet<u64> = classic.members().map(|(_, member)| member.number).collect();
         self.guests.retain(|number, _| there.contains(number));
     }
 
-    /// Makes those who have joined members of the group, and gives up what they have joined without.
+    /// Adds new clients to the native group, and releases the revoked partitions that clients have rejoined without.
     fn seat(&mut self, classic: &Classic) -> Result<()> {
         self.keep(classic);
         let ids = self.ids();
@@ -237,7 +239,7 @@ impl Guests {
         in_hand: BTreeSet<TopicIdPartition>,
         ids: &BTreeMap<String, TopicId>,
     ) -> Result<Guest> {
-        // The classic protocol sees to it that nobody is late.
+        // The classic state machine enforces the timeouts.
         let never = Duration::MAX;
         let spec = JoinSpec {
             instance: None,
@@ -259,7 +261,7 @@ impl Guests {
         })
     }
 
-    /// Hears what the group has for the clients. Whether there was anything.
+    /// Applies the native group's assignment changes to all members. Returns whether there were any.
     fn listen(&mut self) -> Result<bool> {
         let mut is_news = false;
         for guest in self.guests.values_mut() {
@@ -300,12 +302,12 @@ impl Guest {
     }
 }
 
-/// Topics that there are not yet are looked up again when there are others.
+/// Resolves topic names to IDs. Missing topics are skipped, and looked up again when the topic registry changes.
 fn wanted(topics: &BTreeSet<String>, ids: &BTreeMap<String, TopicId>) -> BTreeSet<TopicId> {
     topics.iter().filter_map(|name| ids.get(name).copied()).collect()
 }
 
-/// What a client goes on working on while it joins.
+/// Returns the partitions that a client keeps processing during a rebalance: none with an eager assignor.
 fn in_hand(
     member: &Member,
     protocol: &str,
@@ -320,7 +322,7 @@ fn in_hand(
     owned.filter_map(|(topic, partition)| Some((*ids.get(&topic)?, partition))).collect()
 }
 
-/// What a consumer says when it joins.
+/// The subscription metadata in a consumer's JoinGroup request.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Subscription {
     pub(crate) topics: BTreeSet<String>,
@@ -328,10 +330,10 @@ pub(crate) struct Subscription {
 }
 
 impl Subscription {
-    /// Reads the metadata of a JoinGroup of type `consumer`.
+    /// Decodes the metadata of a JoinGroup request with protocol type `consumer`.
     ///
     /// # Errors
-    /// [`WireError`] if it is none.
+    /// [`WireError`] if the metadata is malformed.
     pub(crate) fn read(metadata: &[u8]) -> Result<Self, WireError> {
         let mut reader = Reader::new(metadata);
         let version = reader.i16()?.clamp(0, PROTOCOL_VERSION_MAX);
@@ -346,17 +348,17 @@ impl Subscription {
         Ok(Self { topics, owned: subscription.owned_partitions.into_iter().flat_map(of_topic).collect() })
     }
 
-    /// The version that the client speaks.
+    /// Returns the client's consumer protocol version, capped at the highest supported one.
     fn version(metadata: &[u8]) -> i16 {
         let version = metadata.first_chunk().map_or(0, |version| i16::from_be_bytes(*version));
         version.clamp(0, PROTOCOL_VERSION_MAX)
     }
 }
 
-/// A later version has more fields behind those of this one.
+/// Highest supported consumer protocol version. Later versions only append fields, so they can be read as this one.
 const PROTOCOL_VERSION_MAX: i16 = 3;
 
-/// What a consumer would say that subscribes to these topics.
+/// Encodes a subscription to these topics as JoinGroup metadata.
 pub(crate) fn encode_topics<'a>(names: impl Iterator<Item = &'a String>) -> Vec<u8> {
     let topics = names.map(|name| name.clone().into()).collect();
     let mut writer = Writer::new();
@@ -365,7 +367,7 @@ pub(crate) fn encode_topics<'a>(names: impl Iterator<Item = &'a String>) -> Vec<
     writer.finish().to_vec()
 }
 
-/// A share, as a consumer reads it.
+/// Encodes an assignment in the format of the SyncGroup response.
 pub(crate) fn encode_share(
     share: &BTreeSet<TopicIdPartition>,
     names: &BTreeMap<TopicId, String>,
@@ -373,7 +375,7 @@ pub(crate) fn encode_share(
 ) -> Vec<u8> {
     let mut by_topic: BTreeMap<&str, Vec<i32>> = BTreeMap::new();
     for (topic, partition) in share {
-        // What was deleted meanwhile is nobody's.
+        // Skip topics that have been deleted in the meantime.
         if let (Some(name), Ok(partition)) = (names.get(topic), i32::try_from(*partition)) {
             by_topic.entry(name).or_default().push(partition);
         }

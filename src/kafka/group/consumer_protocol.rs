@@ -1,8 +1,7 @@
-//! Clients of KIP-848's protocol, in which the server shares out and each member goes its own way to its share.
+//! Members that use the KIP-848 consumer protocol, in which the broker assigns and each member reconciles on its own.
 //!
-//! That is how consumers of this process are run, too: so each client is a [`Membership`], and what it says with its
-//! heartbeats is what a consumer says by polling. A member's epoch is the generation that it has made its own, and one
-//! more, since 0 is how a client asks to join.
+//! In-process consumers work in the same way, so each client is a [`LocalMember`], and its heartbeats take the place of
+//! polls. A member's epoch is the generation that it has reached plus one, because epoch 0 is a request to join.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +20,7 @@ use crate::common::error::{Error, Result};
 
 use super::classic::{Client, ENTRY_BYTES, MEMBERS_MAX};
 
-/// Members of one group, by what they are called.
+/// The KIP-848 members of one group, by member ID.
 #[derive(Debug, Default)]
 pub(crate) struct Modern {
     members: BTreeMap<String, Member>,
@@ -29,33 +28,33 @@ pub(crate) struct Modern {
     is_changed: bool,
 }
 
-/// A client, and what it was told.
+/// A KIP-848 member and the assignment that it was last sent.
 #[derive(Debug)]
 pub(crate) struct Member {
     pub(crate) membership: Arc<Membership>,
     pub(crate) instance: Option<String>,
     pub(crate) client: Client,
     pub(crate) topics: BTreeSet<String>,
-    /// The registry's version when they were last looked up.
+    /// The topic registry version at which `topics` were last resolved to IDs.
     topics_version: Option<u64>,
     pub(crate) epoch: i32,
-    /// The one before: the client may have missed the answer that said otherwise.
+    /// The previous epoch, which stays valid because the client may have missed the response with the new one.
     last_epoch: i32,
-    /// What is its own and stays so.
+    /// The partitions that the member owns and is not asked to revoke.
     share: BTreeSet<TopicIdPartition>,
-    /// What it was told of that, and may be working on.
+    /// The assignment last sent to the client, which may be processing these partitions.
     told: BTreeSet<TopicIdPartition>,
-    /// What it has yet to give up.
+    /// Revoked partitions that the client has not released yet.
     leaving: BTreeSet<TopicIdPartition>,
-    /// Whether it may have missed its last assignment, which the next response then repeats.
+    /// Whether the client may have missed its last assignment, which the next response then repeats.
     needs_assignment: bool,
 }
 
-/// What a heartbeat says. What has not changed may be left out.
+/// The contents of a ConsumerGroupHeartbeat request. A client may omit fields that have not changed.
 #[derive(Clone, Debug)]
 pub(crate) struct Beat {
     pub(crate) member: String,
-    /// 0 to join.
+    /// The member epoch, or 0 to join.
     pub(crate) epoch: i32,
     pub(crate) instance: Option<String>,
     pub(crate) client: Client,
@@ -65,26 +64,26 @@ pub(crate) struct Beat {
     pub(crate) owned: Option<BTreeSet<TopicIdPartition>>,
 }
 
-/// What a member hears.
+/// The response to a member's heartbeat.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Heard {
     pub(crate) epoch: i32,
-    /// Its whole share, where it may not know.
+    /// The member's full assignment, or `None` if the client already has it.
     pub(crate) share: Option<BTreeSet<TopicIdPartition>>,
 }
 
-/// Why a member is refused.
+/// The reason for rejecting a KIP-848 member's request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Fence {
-    /// Join anew.
+    /// The member ID is unknown. The client must rejoin.
     UnknownMember,
-    /// Join anew: another speaks under this name, or this one has missed too much.
+    /// The member epoch is stale, or another client uses the member ID. The client must rejoin.
     Epoch,
-    /// Another has this static name, and has not left.
+    /// Another member has this `group.instance.id` and has not left.
     InstanceInUse,
-    /// To join, it must say what it wants.
+    /// A request to join lacks the subscription or the rebalance timeout.
     Incomplete,
-    /// There are [`MEMBERS_MAX`] others.
+    /// The group already has [`MEMBERS_MAX`] members.
     Full,
 }
 
@@ -139,17 +138,17 @@ impl Modern {
         std::mem::take(&mut self.is_changed)
     }
 
-    /// Notes that a member got an error in place of its last response.
+    /// Makes the next response repeat the member's assignment, because an error replaced the last response.
     pub(crate) fn repeat_assignment(&mut self, id: &str) {
         self.members.get_mut(id).into_iter().for_each(|member| member.needs_assignment = true);
     }
 
-    /// Whether there are none.
+    /// Returns whether the group has no KIP-848 members.
     pub(crate) fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
 
-    /// Roughly the memory that they take.
+    /// Returns the approximate memory use of the members, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         let topics = |member: &Member| member.topics.iter().map(|topic| topic.len() + ENTRY_BYTES).sum::<usize>();
         let names =
@@ -157,15 +156,16 @@ impl Modern {
         self.members.iter().map(|(id, member)| id.len() + names(member) + topics(member) + ENTRY_BYTES).sum()
     }
 
-    /// All of them, by what they are called.
+    /// Returns the members with their member IDs.
     pub(crate) fn members(&self) -> impl ExactSizeIterator<Item = (&str, &Member)> {
         self.members.iter().map(|(id, member)| (&**id, member))
     }
 
-    /// A member joins or lives; says what it has, and hears what it should have.
+    /// Handles a heartbeat: adds the member if it is joining, releases what it no longer owns, and returns its
+    /// assignment.
     ///
     /// # Errors
-    /// Why clients cannot read for the group at all; inside, why this one cannot now.
+    /// The outer error means that the group is unavailable to Kafka clients. The inner error rejects only this member.
     pub(crate) fn beat(
         &mut self,
         groups: &Arc<Groups>,
@@ -188,7 +188,7 @@ impl Modern {
             }
             let spec = JoinSpec {
                 instance: beat.instance.clone(),
-                // They are looked up below.
+                // `handle_heartbeat` resolves the topics below.
                 topics: BTreeSet::new(),
                 poll_timeout: SESSION_TIMEOUT,
                 session_timeout: SESSION_TIMEOUT,
@@ -211,7 +211,7 @@ impl Modern {
             };
             self.members.insert(beat.member.clone(), member);
         }
-        let member = self.members.get_mut(&beat.member).expect("it was there, or has just joined");
+        let member = self.members.get_mut(&beat.member).expect("the member exists or was just inserted");
         if ![0, member.epoch, member.last_epoch].contains(&beat.epoch) {
             return Ok(Err(Fence::Epoch));
         }
@@ -228,10 +228,10 @@ impl Modern {
         }
     }
 
-    /// A member leaves: for good, or so that it finds its share again under its static name.
+    /// Removes a member. Unless `is_for_good` is set, a static member's assignment is kept for its return.
     ///
     /// # Errors
-    /// [`Fence::UnknownMember`].
+    /// [`MemberError::UnknownMember`].
     pub(crate) fn leave(&mut self, id: &str, is_for_good: bool) -> Result<(), Fence> {
         let member = self.members.remove(id).ok_or(Fence::UnknownMember)?;
         self.is_changed = true;
@@ -241,16 +241,16 @@ impl Modern {
         Ok(())
     }
 
-    /// The member of that name, if that is its epoch.
+    /// Returns the member with this ID, after checking its epoch.
     ///
     /// # Errors
-    /// [`Fence`].
+    /// [`MemberError`] if the member is unknown or has another epoch.
     pub(crate) fn check(&self, id: &str, epoch: i32) -> Result<&Member, Fence> {
         let member = self.members.get(id).ok_or(Fence::UnknownMember)?;
         if member.epoch == epoch { Ok(member) } else { Err(Fence::Epoch) }
     }
 
-    /// Takes out who is late, though nobody polls.
+    /// Evicts timed-out members, even if no member is polling.
     pub(crate) fn tick(&mut self) {
         if let Some(member) = self.members.values().next() {
             member.membership.tick();
@@ -262,7 +262,7 @@ impl Modern {
 }
 
 impl Beat {
-    /// Returns whether the request carries more than a sign of life.
+    /// Returns whether the heartbeat joins the group, or carries a subscription or owned partitions.
     pub(crate) fn is_update(&self) -> bool {
         self.epoch == 0 || self.topics.is_some() || self.owned.is_some()
     }
@@ -276,13 +276,13 @@ impl Heard {
 }
 
 impl Member {
-    /// Takes what the client says, and tells it what there is.
+    /// Applies a heartbeat to this member and builds the response.
     fn hear(&mut self, registry: &Registry, beat: Beat) -> Result<Heard> {
         let joins = beat.epoch == 0;
-        // Who says everything does not know whether it was heard, nor what it has missed.
+        // A client sends all fields after an error or a timeout, so it may have missed a response.
         let may_not_know = joins || beat.epoch != self.epoch || (beat.topics.is_some() && beat.owned.is_some());
         let may_not_know = std::mem::take(&mut self.needs_assignment) || may_not_know;
-        // Who joins has nothing in hand.
+        // A joining member owns no partitions.
         if let Some(owned) = if joins { Some(BTreeSet::new()) } else { beat.owned } {
             let (stays, given_up) = self.leaving.iter().partition(|place| owned.contains(place));
             self.leaving = stays;
@@ -309,7 +309,7 @@ impl Member {
         Ok(Heard { epoch, share })
     }
 
-    /// Hears what the group has for it. Its epoch.
+    /// Applies the native group's assignment changes to this member, and returns the member's epoch.
     fn listen(&mut self) -> Result<i32> {
         loop {
             let heard = self.membership.sync()?;

@@ -1,11 +1,12 @@
-//! The groups that Kafka's clients read for: each has its place in the protocol, and behind it the broker's own group.
+//! The groups of Kafka clients. Each combines the protocol state with one of the broker's native groups.
 //!
-//! Members of a group that is shared out by names which the server knows are [guests](super::classic_adapter) of the group that
-//! consumers of this process read for as well. All others (Kafka Connect, Streams, assignors of people's own) share out
-//! by themselves, as bytes that are nothing to the server; nobody else reads for such a group meanwhile.
+//! If the broker implements a group's assignors, the clients join the native group through the
+//! [adapter](super::classic_adapter) and can share it with in-process consumers. Other clients (Kafka Connect, Streams,
+//! custom assignors) compute assignments themselves. The broker treats those as opaque bytes and reserves the group for
+//! these clients.
 //!
-//! No client is told of a generation, an epoch or an assignment before that is durable in the
-//! [store](crate::broker::group::store). The groups of each term as coordinator start from what is stored there.
+//! A generation, epoch or assignment is sent to a client only after it is durable in the
+//! [store](crate::broker::group::store). Each coordinator term starts from the stored state.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -36,16 +37,16 @@ use crate::kafka::context::Session;
 use crate::kafka::context::server_state::Served;
 use crate::kafka::protocol::error_code;
 
-/// All groups of a broker that clients read for.
+/// All groups of a broker that have Kafka clients as members.
 #[derive(Debug)]
 pub(crate) struct ClientGroups {
     groups: Arc<Groups>,
     registry: Arc<Registry>,
     clock: Clock,
     hand: Worker<Weak<ClientGroups>>,
-    /// Guards the list. A group's own lock is taken while it is held, never the other way round.
+    /// The groups by name. Lock order: this lock first, then a group's own lock.
     table: Mutex<Table>,
-    /// What clients say of themselves takes more than [`BYTES_MAX`], or did when somebody last looked.
+    /// Whether member metadata exceeded [`BYTES_MAX`] at the last tick.
     is_full: AtomicBool,
 }
 
@@ -58,21 +59,19 @@ struct Table {
     is_watching: bool,
 }
 
-/// The groups are looked after this often. Not at the next deadline: no consumer of this process tells that there is
-/// something to do.
+/// Interval of group maintenance. The timer is periodic because in-process consumers do not signal their changes.
 const TICK: Duration = Duration::from_millis(100);
-/// What the members of all groups together may say of themselves, roughly: it is kept as long as they are. Counted
-/// whenever the groups are looked after.
+/// Approximate memory limit for the member metadata of all groups together. Usage is recomputed on each tick.
 const BYTES_MAX: usize = if cfg!(test) { 8 << 20 } else { 256 << 20 };
 
 impl ClientGroups {
-    /// Those of the session's broker.
+    /// Returns the groups of the request's broker.
     pub(crate) fn of(session: &Session) -> Arc<Self> {
         session.of_broker(|| Self::new(session.broker()))
     }
 
-    /// Restores the stored members when a port opens, so that their sessions run although no request comes. A node of
-    /// a cluster does so whenever it becomes the coordinator.
+    /// Restores the stored members when a listener opens, so that their sessions can time out even if no request
+    /// arrives. A cluster node restores them whenever it becomes the coordinator.
     pub(crate) fn start(served: &Served) {
         let this = served.of_broker(|| Self::new(served.broker()));
         if this.is_node() {
@@ -83,10 +82,10 @@ impl ClientGroups {
         }
     }
 
-    /// Returns the session's groups with their stored members restored.
+    /// Returns the broker's groups with their stored members restored.
     ///
     /// # Errors
-    /// As [`Groups::offsets`].
+    /// As [`GroupCoordinator::offsets`].
     pub(crate) async fn loaded(session: &Session) -> Result<Arc<Self>> {
         let this = Self::of(session);
         if this.groups.store_if_loaded().is_none() {
@@ -104,14 +103,14 @@ impl ClientGroups {
         Ok(())
     }
 
-    /// Locks the table. If a new term has been loaded, its restored groups first replace those of the last one, which
-    /// have refused all requests since that ended.
+    /// Locks the table. If a new coordinator term has been loaded, its restored groups first replace those of the
+    /// previous term, which have rejected all requests since that term ended.
     fn current_table(self: &Arc<Self>) -> MutexGuard<'_, Table> {
         let mut table = self.table.lock();
         let is_new = |store: &Arc<MembershipStore>| table.store.as_ref().is_none_or(|old| !Arc::ptr_eq(old, store));
         let Some(store) = self.groups.store_if_loaded().filter(is_new) else { return table };
         for ended in std::mem::take(&mut table.groups).into_values() {
-            // Wakes the requests that wait in it.
+            // Wake the requests that are waiting on the old group.
             ended.with(|_, _| ());
         }
         for (name, restored, reserved) in self.groups.adopt_clients(&store) {
@@ -142,16 +141,16 @@ impl ClientGroups {
         }
     }
 
-    /// Whether there is room for more that clients say of themselves: members, subscriptions, shares.
+    /// Checks that there is memory for more members, subscriptions and assignments.
     ///
     /// # Errors
-    /// [`Refusal::NoRoom`].
+    /// [`GroupError::NoRoom`].
     pub(crate) fn check_room(&self) -> Result<(), Refusal> {
-        // Relaxed: nothing else is told by it.
+        // Relaxed: the flag does not guard other data.
         if self.is_full.load(Ordering::Relaxed) { Err(Refusal::NoRoom) } else { Ok(()) }
     }
 
-    /// Those of a broker, looked after by nobody but the test.
+    /// Creates the groups without a timer, so that the test controls the ticks.
     #[cfg(test)]
     pub(crate) fn for_test(broker: &Broker) -> Arc<Self> {
         let groups = Self::new(broker);
@@ -159,12 +158,12 @@ impl ClientGroups {
         Arc::new(groups)
     }
 
-    /// The group of that name, if clients read for it.
+    /// Returns the group with this name, if Kafka clients use it.
     pub(crate) fn find(self: &Arc<Self>, name: &str) -> Option<Arc<ClientGroup>> {
         self.current_table().groups.get(name).cloned()
     }
 
-    /// The same, made if need be. Call [`Groups::prepare_store`] first.
+    /// Returns the group with this name, creating it if needed. Call [`GroupCoordinator::prepare_store`] first.
     ///
     /// # Errors
     /// [`Error::NotCoordinator`].
@@ -187,12 +186,12 @@ impl ClientGroups {
         }
     }
 
-    /// All of them, by name.
+    /// Returns all groups by name.
     pub(crate) fn all(self: &Arc<Self>) -> BTreeMap<String, Arc<ClientGroup>> {
         self.current_table().groups.clone()
     }
 
-    /// Takes out who is late, tells the clients what is new, and forgets groups that all have left.
+    /// Evicts timed-out members, starts due rebalances, and removes empty groups.
     pub(crate) fn tick(&self) {
         let groups = self.table.lock().groups.clone();
         let bytes = groups.into_values().map(|group| {
@@ -203,9 +202,9 @@ impl ClientGroups {
             state.bytes()
         });
         let is_full = bytes.sum::<usize>() > BYTES_MAX;
-        // Relaxed: nothing else is told by it.
+        // Relaxed: the flag does not guard other data.
         self.is_full.store(is_full, Ordering::Relaxed);
-        // Nobody else has it: whoever gets it does so under this lock.
+        // The reference count cannot rise from 1 here, because new references are handed out under the table lock.
         let is_of_use = |group: &Arc<ClientGroup>| Arc::strong_count(group) > 1 || group.state.lock().is_needed();
         self.table.lock().groups.retain(|_, group| is_of_use(group));
     }
@@ -226,26 +225,26 @@ impl ClientGroups {
     }
 }
 
-/// Who is late by a clock that was moved by hand is taken out before its next heartbeat: a test can rely on it.
+/// Advancing a manual clock evicts timed-out members before their next heartbeat, so tests are deterministic.
 impl Watcher for ClientGroups {
     fn moved(&self) {
         self.tick();
     }
 }
 
-/// One group that clients read for.
+/// One group with Kafka clients as members.
 #[derive(Debug)]
 pub(crate) struct ClientGroup {
     clock: Clock,
     store: Arc<MembershipStore>,
-    /// Whenever a client that waits may have its answer.
+    /// Notified whenever the response to a waiting request may be ready.
     news: Notify,
-    /// Guards the group. The locks of the broker's own group are taken while it is held, and its consumers are woken,
-    /// who know nothing of this one.
+    /// The group's state. While this lock is held, the native group's locks are taken and its consumers are woken.
+    /// Those consumers never take this lock.
     state: Mutex<State>,
 }
 
-/// A group's place in the protocol, and what is behind it.
+/// A group's protocol state, and its link to the native group.
 #[derive(Debug)]
 pub(crate) struct State {
     pub(crate) classic: Classic,
@@ -262,10 +261,10 @@ pub(crate) struct State {
 #[derive(Debug)]
 enum Backing {
     Nobody,
-    /// The server shares out.
+    /// The broker computes the assignments.
     Guests(Guests),
-    /// The clients do, and have the group for themselves.
-    Alone(#[allow(dead_code, reason = "it is kept for what its drop gives back")] Reserved),
+    /// The clients compute the assignments, and have exclusive use of the group.
+    Alone(#[allow(dead_code, reason = "dropping it releases the reservation")] Reserved),
 }
 
 impl ClientGroup {
@@ -285,12 +284,12 @@ impl ClientGroup {
         Self { clock: all.clock.clone(), store: Arc::clone(store), news: Notify::new(), state: Mutex::new(state) }
     }
 
-    /// Does something with the group, moves it on, and has those who wait look.
+    /// Calls `act` on the locked state, advances the group, and wakes the waiting requests.
     pub(crate) fn with<R>(&self, act: impl FnOnce(&mut State, Duration) -> R) -> R {
         let now = self.clock.uptime();
         let result = {
             let mut state = self.state.lock();
-            // What consumers of this process have done meanwhile is part of the answer.
+            // Apply the changes of in-process consumers first, so that the response reflects them.
             state.move_on(now);
             let result = act(&mut state, now);
             state.move_on(now);
@@ -300,11 +299,11 @@ impl ClientGroup {
         result
     }
 
-    /// As [`with`](Self::with), for a request of a member.
+    /// Runs a member's request through [`with`](Self::with), if this node is still the coordinator.
     ///
     /// # Errors
-    /// [`Error::NotCoordinator`] if the group's term has ended, even during `act`: the member may well be known to the
-    /// next coordinator.
+    /// [`Error::NotCoordinator`] if the group's term has ended, even during `act`: the next coordinator may know the
+    /// member.
     pub(crate) fn request<R>(&self, act: impl FnOnce(&mut State, Duration) -> R) -> Result<R> {
         self.store.check_open()?;
         let result = self.with(act);
@@ -323,10 +322,10 @@ impl ClientGroup {
         self.store.until_durable(end).await
     }
 
-    /// Joins, and waits for the others.
+    /// Handles JoinGroup, and waits for the other members to join.
     ///
     /// # Errors
-    /// Why clients cannot read for the group at all; inside, why this one cannot now.
+    /// The outer error means that the group is unavailable to Kafka clients. The inner error rejects only this member.
     pub(crate) async fn join(&self, mut joining: Joining) -> Result<Result<Joined, Refusal>> {
         let ticket = self.request(|state, now| {
             state.prepare(&mut joining)?;
@@ -335,10 +334,10 @@ impl ClientGroup {
         self.answer(ticket, Classic::joined).await
     }
 
-    /// Asks for a share, and waits for the leader.
+    /// Handles SyncGroup, and waits for the leader's assignment.
     ///
     /// # Errors
-    /// As [`persist`](Self::persist); inside, why the member is refused.
+    /// The outer error is that of [`persist`](Self::persist). The inner error rejects only this member.
     pub(crate) async fn sync(
         &self,
         ask: impl FnOnce(&mut Classic, Duration) -> Result<Ticket, Refusal>,
@@ -347,16 +346,16 @@ impl ClientGroup {
         self.answer(ticket, Classic::synced).await
     }
 
-    /// Notes what a member commits, in the page cache. What is to be synced, and a code for each: those that were not
-    /// noted are read by a consumer of this process.
+    /// Appends a member's offset commits without fsync. Returns the changelog offset to sync to, and an error code per
+    /// commit. A commit is rejected if an in-process consumer owns the partition.
     ///
     /// # Errors
-    /// As an append; inside, why the member may not commit.
+    /// The outer error means that the append failed. The inner error is the Kafka code if the member may not commit.
     pub(crate) fn commit(&self, caller: Caller<'_>, notes: &[Note<'_>]) -> Result<Result<(Offset, Vec<i16>), i16>> {
         let codes = |(end, noted): (Offset, Vec<bool>), refusal: i16| {
             Ok((end, noted.into_iter().map(|is_noted| if is_noted { 0 } else { refusal }).collect()))
         };
-        // Under the lock: nobody else is given its partitions meanwhile.
+        // Commit under the group lock, so that the partitions cannot be reassigned in the meantime.
         self.request(|state, now| match state.modern.check(caller.member, caller.generation) {
             Ok(member) => member.membership.note(notes).map(|noted| codes(noted, error_code::STALE_MEMBER_EPOCH)),
             Err(Fence::UnknownMember) => match state.classic.may_commit(now, caller) {
@@ -370,15 +369,16 @@ impl ClientGroup {
         })?
     }
 
-    /// What a client of KIP-848's protocol says and hears.
+    /// Handles a KIP-848 heartbeat without persisting the result.
     ///
     /// # Errors
-    /// As [`Modern::beat`].
+    /// As [`ConsumerProtocolGroup::beat`].
     pub(crate) fn beat(&self, beat: Beat) -> Result<Result<Heard, Fence>> {
         self.request(|State { modern, groups, registry, name, .. }, _| modern.beat(groups, registry, name, beat))?
     }
 
-    /// As [`beat`](Self::beat), and waits until every change is durable. A plain heartbeat does not touch the store.
+    /// Handles a KIP-848 heartbeat, and waits until its changes are durable. A plain heartbeat does not touch the
+    /// store.
     ///
     /// # Errors
     /// As [`beat`](Self::beat) and [`persist`](Self::persist).
@@ -420,7 +420,7 @@ impl State {
         if !restored.is_client_led && !self.classic.is_deserted() {
             let mut guests = Guests::new(Arc::clone(&self.groups), Arc::clone(&self.registry), &self.name);
             for evicted in guests.restore(&self.classic, &stored.classic_members, &mut owners) {
-                self.classic.leave(now, &evicted, None).expect("it was just restored");
+                self.classic.leave(now, &evicted, None).expect("the member was just restored");
             }
             self.backing = Backing::Guests(guests);
         }
@@ -450,20 +450,21 @@ impl State {
         !self.is_deserted() || self.is_unsaved || self.store.check_open().is_err()
     }
 
-    /// Whether nobody is here, nor was told to come.
+    /// Returns whether the group has no members and no pending members.
     pub(crate) fn is_deserted(&self) -> bool {
         self.classic.is_deserted() && self.modern.is_empty()
     }
 
-    /// Decides with the first member who shares out. Where the server does, only what it knows can be agreed on.
+    /// Prepares the group for a join. The first member determines whether the broker or a client assigns partitions. If
+    /// the broker does, assignors that it does not implement are removed from `joining`.
     ///
     /// # Errors
-    /// Why clients cannot read for the group.
+    /// Fails if the group is in use in a way that excludes this client.
     pub(crate) fn prepare(&mut self, joining: &mut Joining) -> Result<()> {
         let is_known = |(protocol, _): &(String, Vec<u8>)| assignor(protocol).is_some();
-        // Those who were promised a place have no say yet: they may never come.
+        // Pending members do not count, because they may never join.
         if self.classic.members().len() == 0 {
-            // Whoever was here before lets go first.
+            // Release the previous reservation first.
             self.backing = Backing::Nobody;
             self.backing = if joining.protocol_type == "consumer" && joining.protocols.iter().all(is_known) {
                 if self.groups.taken().contains(&self.name) {
@@ -482,10 +483,10 @@ impl State {
         Ok(())
     }
 
-    /// Takes out who is late, of whatever kind.
+    /// Evicts timed-out members of every type.
     fn tick(&mut self, now: Duration) {
         for member in self.classic.tick(now) {
-            let reason = "it had sent no heartbeat within session.timeout.ms, or had not asked for its share";
+            let reason = "it sent no heartbeat within session.timeout.ms, or no SyncGroup request in time";
             let group = self.name.clone();
             self.registry.home().alerts.tell(Alert::MemberEvicted { group, member, reason });
         }
@@ -495,12 +496,12 @@ impl State {
         }
     }
 
-    /// Roughly the memory that the clients have it take.
+    /// Returns the approximate memory use of the group, in bytes.
     fn bytes(&self) -> usize {
         self.name.len() + ENTRY_BYTES + self.classic.bytes() + self.modern.bytes()
     }
 
-    /// Shares out where the server leads, and has the clients join anew when there is something else for them.
+    /// Drives broker-side assignment: delivers a pending assignment, or starts a rebalance if the target has changed.
     fn move_on(&mut self, now: Duration) {
         if self.store.check_open().is_err() {
             self.classic.dismiss_all();
@@ -522,7 +523,7 @@ impl State {
             })
         };
         if moved.is_err() {
-            // A queue has the group, or its offsets cannot be read. The clients join anew, and are told why.
+            // A queue holds the group, or its offsets are unreadable. The clients get that error when they rejoin.
             self.classic.dismiss_all();
             self.backing = Backing::Nobody;
         }

@@ -1,22 +1,23 @@
-//! The transactions of a broker: who writes where, what was decided, and what readers of committed records may see.
+//! The transaction coordinator: tracks each transaction's partitions and outcome, and the last stable offsets.
 //!
-//! - T-1: a partition is noted, durably, before a transaction writes to it, with the log's end at that time. So after a
-//!   crash it is known which offsets are open, without a look into any log.
-//! - T-2: an end is noted, durably, before any of it is carried out. From then on it will be, if need be by the next
-//!   session: carrying it out twice does no harm.
-//! - T-3: a batch is appended while the table is held, so none comes behind the end of its transaction. In a cluster,
-//!   where the table is another node's, the partition itself [knows](crate::broker::partition::producer_state::transactions) what is open in it:
-//!   a producer is admitted there after T-1 and before it is told so, and the marker ends that for all replicas.
-//! - T-4: a transaction counts as ended when its markers are on the disk, and not before: a reader that was told of an
-//!   aborted one waits for the marker to believe the same producer again.
+//! - TXN-1: Before a transaction writes to a partition, the partition and its current log end offset are persisted.
+//!   After a crash, the open offset ranges are therefore known without scanning any log.
+//! - TXN-2: The decision to commit or abort is persisted before any part of it is executed. From then on the
+//!   transaction will be completed, after a restart if necessary. Completion is idempotent.
+//! - TXN-3: A transactional batch is appended while the table lock is held, so no batch lands after its transaction's
+//!   marker. In a cluster the table may be on another node, so each partition
+//!   [tracks](crate::broker::partition::producer_state::transactions) its own open transactions. A producer is admitted
+//!   to the partition after TXN-1 and before it gets its response, and the marker ends the admission on all replicas.
+//! - TXN-4: A transaction counts as complete only when its markers are on disk. A consumer that was told of an aborted
+//!   transaction skips that producer's records until it sees the marker.
 //!
-//! A producer whose transaction times out is fenced and the transaction aborted: by the timer (`transaction_timer`), or by
-//! a request that would have to wait for it, whichever comes first.
+//! When a transaction times out, it is aborted and its producer is fenced. This is done by the [timer](super::timer) or
+//! by a request that would have to wait for the transaction, whichever comes first.
 //!
-//! In a cluster the node that coordinates the groups keeps the book, and the others read along: they know from it what
-//! readers of committed records may see. A partition's records come to a node behind the note of their transaction (T-1),
-//! since their producer was admitted behind it. Where another node begins to keep the book, what its predecessor still has
-//! under way is refused, by the journal and by the partitions. The keeper ends by itself what nobody else ends.
+//! In a cluster, the group coordinator's node also coordinates transactions and writes the changelog. The other nodes
+//! follow the changelog to compute last stable offsets. A transaction's records reach a node after its TXN-1 entry,
+//! because the producer was admitted only after that entry. After a coordinator change, the changelog and the
+//! partitions reject the old coordinator's writes. The new coordinator completes any unfinished transactions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
@@ -45,41 +46,45 @@ use super::metadata::{Claim, PendingCommit, Producer, Stage};
 use super::state_store::{Line, Table, noted};
 use crate::kafka::protocol::error_code;
 
-/// The transactions of a broker, if there have ever been any.
+/// Lazily loaded holder of a broker's [`TransactionCoordinator`].
 #[derive(Debug)]
 pub(crate) struct Transactions {
     registry: Weak<Registry>,
-    /// Whether it was found that there were none; in a cluster nobody knows for long. Held while they are read.
+    /// Whether the broker is known to have no transaction changelog. Never set in a cluster, where another node may
+    /// create one. The lock is held while the changelog is loaded.
     are_none: Mutex<bool>,
-    /// Set before the first one can begin: who first looks where a log ends, and then finds none here, has missed none.
-    /// Another when this node begins to coordinate, or ceases to.
+    /// The loaded coordinator. It is set before the first transaction can begin, so a reader that gets a log end offset
+    /// and then finds `None` here has missed no transaction. It is replaced when this node gains or loses the
+    /// coordinator role.
     book: RwLock<Option<Arc<Book>>>,
 }
 
-/// The transactions, and their journal.
+/// The state of all transactions, and the changelog that persists it.
 #[derive(Debug)]
 pub(crate) struct Book {
     journal: Journal,
-    /// Since which election this node keeps it: 0 where it is alone, `None` where another does.
+    /// The term in which this node became coordinator: 0 on a standalone broker, `None` if another node coordinates.
     term: Option<u64>,
-    /// Partitions that are here as far as the last one who kept it had written to them. Guards only itself.
+    /// Partitions whose local replica has caught up with the previous coordinator's writes. This lock guards no other
+    /// data.
     level: Mutex<BTreeSet<TopicIdPartition>>,
-    /// Guards the table, and the order of table and journal (J-1). The pens of all partitions are taken under it.
+    /// The transaction table. The lock also keeps table and changelog in the same order (CHANGELOG-1). Partition append
+    /// locks are taken while it is held.
     table: RwLock<Table>,
 }
 
-/// What has come of carrying out a decision.
+/// The result of an attempt to complete a transaction.
 enum Carried {
     Out,
-    /// It was done before, as far as this node knows.
+    /// The transaction was already complete, as far as this node knows.
     Before,
 }
 
 impl Transactions {
-    /// The transactions, where there have ever been any.
+    /// Returns the coordinator, loading it if needed, or `None` if the broker has never had a transaction.
     ///
     /// # Errors
-    /// Why they cannot be read.
+    /// Fails if the changelog cannot be read.
     pub(crate) fn if_any(broker: &Broker) -> Result<Option<Arc<Book>>> {
         let this = Self::of(broker);
         if let Some(book) = this.current()? {
@@ -93,10 +98,10 @@ impl Transactions {
         this.read(broker).map(Some)
     }
 
-    /// The transactions, from now on.
+    /// Returns the coordinator, and creates its changelog if there is none.
     ///
     /// # Errors
-    /// As [`if_any`](Self::if_any).
+    /// Fails if the changelog cannot be created or read.
     pub(crate) fn open(broker: &Broker) -> Result<Arc<Book>> {
         let this = Self::of(broker);
         if let Some(book) = this.current()? {
@@ -106,7 +111,7 @@ impl Transactions {
         this.read(broker)
     }
 
-    /// Those of the broker, whether there are any or not.
+    /// Returns the broker's `Transactions` without loading anything.
     pub(crate) fn of(broker: &Broker) -> Arc<Self> {
         broker.extension(|| Self {
             registry: Arc::downgrade(broker.registry()),
@@ -115,10 +120,11 @@ impl Transactions {
         })
     }
 
-    /// What is known of them; `None` while there are none, or nobody has [asked](Self::if_any) whether there are.
+    /// Returns the coordinator state, caught up with the changelog. Returns `None` if there are no transactions, or if
+    /// [`if_any`](Self::if_any) has not loaded them yet.
     ///
     /// # Errors
-    /// Why it cannot be read on: what was known before may not hold any more.
+    /// Fails if new changelog records cannot be read, in which case the cached state may be stale.
     pub(crate) fn book(&self) -> Result<Option<Arc<Book>>> {
         let registry = self.registry.upgrade().ok_or(Error::Closed { what: "the broker" })?;
         let known = self.book.read().clone();
@@ -131,7 +137,8 @@ impl Transactions {
         Ok(book)
     }
 
-    /// Another node has begun to keep the book while somebody here waits for records.
+    /// Loads the state as a follower of the changelog. Needed when another node becomes coordinator while a local
+    /// reader is waiting for records.
     fn follow(&self, registry: &Registry) -> Result<Option<Arc<Book>>> {
         if !Journal::exists(registry, TOPIC) {
             return Ok(None);
@@ -143,20 +150,22 @@ impl Transactions {
         Ok(book.clone())
     }
 
-    /// The same, if whoever is to keep it by now does.
+    /// Returns the loaded coordinator state, unless this node's coordinator role has changed since it was loaded.
     fn current(&self) -> Result<Option<Arc<Book>>> {
         let Some(registry) = self.registry.upgrade() else { return Ok(None) };
         Ok(self.book()?.filter(|book| book.is_kept(&registry)))
     }
 
-    /// Whether the [book](Self::book) has to be read from its beginning, which waits for the disk: another node keeps it now.
+    /// Returns whether the changelog must be replayed from the start, which blocks on disk I/O, because another node is
+    /// now the coordinator.
     pub(crate) fn is_old(&self) -> bool {
         let Some(registry) = self.registry.upgrade().filter(|registry| is_shared(registry)) else { return false };
         let tells = self.book.read().as_ref().is_some_and(|book| book.tells(&registry));
         !tells && Journal::exists(&registry, TOPIC)
     }
 
-    /// Whether it is known what there is, and nothing is to be given up yet: then nobody has to wait for the disk.
+    /// Returns whether the state is loaded and no transaction has timed out, so that a reader can proceed without disk
+    /// I/O.
     pub(crate) fn are_settled(&self, now: Timestamp) -> bool {
         if self.is_old() {
             return false;
@@ -171,12 +180,12 @@ impl Transactions {
         }
     }
 
-    /// Reads them for somebody who only looks at them, if that was not done, and gives up those whose time is up.
+    /// Prepares the state for a reader: loads it if needed, and aborts the transactions that have timed out.
     ///
     /// # Errors
-    /// As [`if_any`](Self::if_any).
+    /// Fails if the changelog cannot be read.
     pub(crate) fn settle(broker: &Broker) -> Result<()> {
-        // In a cluster they are read as they come, and somebody sees to the rest.
+        // In a cluster, catching up is enough: a task on the coordinator's node handles timeouts.
         if is_shared(broker.registry()) {
             return Self::of(broker).book().map(drop);
         }
@@ -184,7 +193,7 @@ impl Transactions {
         Ok(())
     }
 
-    /// Reads them, unless that was done. To be called under the lock.
+    /// Loads the state unless it is already current. The caller must hold the `are_none` lock.
     fn read(&self, broker: &Broker) -> Result<Arc<Book>> {
         if let Some(book) = self.current()? {
             return Ok(book);
@@ -203,10 +212,10 @@ impl Transactions {
         Ok(book)
     }
 
-    /// Has done what a cluster's keeper of the book does by itself: what was decided is carried out, and whoever is late given
-    /// up. It waits for the disk and for other nodes.
+    /// Runs the periodic work of a cluster's transaction coordinator: completes decided transactions, aborts timed-out
+    /// ones, and removes expired state. Blocks on disk I/O and on other nodes.
     pub(crate) fn look_after(broker: &Broker) {
-        // What fails is tried again the next time.
+        // Failures are retried on the next run.
         if let Ok(Some(book)) = Self::if_any(broker) {
             book.carry_out_all(broker);
             book.give_up(broker);
@@ -214,7 +223,7 @@ impl Transactions {
         }
     }
 
-    /// Whether there is something to [look after](Self::look_after).
+    /// Returns whether [`run_maintenance`](Self::run_maintenance) has anything to do.
     pub(crate) fn is_work(&self) -> bool {
         let Some(registry) = self.registry.upgrade().filter(|registry| term(registry).is_some()) else { return false };
         let known = self.book.read().clone();
@@ -225,28 +234,29 @@ impl Transactions {
                 table.deadlines.iter().any(|(name, deadline)| *deadline <= now || table.is_left(name))
                     || table.expired_ids(now).next().is_some()
             }
-            // They are to be taken over.
+            // This node has become coordinator and has yet to load the state.
             None => Journal::exists(&registry, TOPIC),
         }
     }
 
-    /// Whether there is more to be read than [was](Self::book).
+    /// Returns whether the changelog has records that [`coordinator`](Self::coordinator) has not applied yet.
     pub(crate) fn has_news(&self) -> bool {
         self.is_old() || self.book.read().as_ref().is_some_and(|book| book.journal.is_behind())
     }
 }
 
-/// Whether other nodes have them too.
+/// Returns whether the broker is a cluster node.
 fn is_shared(registry: &Registry) -> bool {
     registry.home().replication.get().is_some()
 }
 
-/// Since which election this node keeps the book for all: 0 where it is alone, `None` where another does.
+/// Returns the term in which this node became coordinator: 0 on a standalone broker, `None` if another node
+/// coordinates.
 fn term(registry: &Registry) -> Option<u64> {
     registry.home().replication.get().map_or(Some(0), |replication| replication.term())
 }
 
-/// What a client is told of an error here: to try again, unless that cannot help.
+/// Maps a coordinator error to a Kafka error code. The code is retriable unless a retry cannot succeed.
 pub(crate) fn failed(error: Error) -> i16 {
     match error {
         Error::RecordTooLarge { .. } => error_code::INVALID_REQUEST,
@@ -268,11 +278,11 @@ impl Book {
             return Err(Error::NotCoordinator { what: "the transactions".into() });
         }
         book.table.write().forget(registry);
-        // What most nodes have no power cut takes.
+        // In a cluster, records are on a quorum, so a power failure cannot shorten a log.
         if book.is_alone() {
             book.correct(registry)?;
         }
-        // Before anybody else commits for these groups, or they would be taken back.
+        // Apply pending offset commits before the groups can commit again, or newer offsets would be overwritten.
         let names: Vec<_> = book.table.read().deadlines.keys().cloned().collect();
         for name in names {
             book.commit(broker, &name)?;
@@ -280,7 +290,7 @@ impl Book {
         Ok(book)
     }
 
-    /// As another node keeps it.
+    /// Loads the state as a read-only follower of another node's changelog.
     fn follow(registry: &Registry) -> Result<Arc<Self>> {
         let mut table = Table::default();
         let journal = Journal::follow(registry, TOPIC, |key, value| {
@@ -298,17 +308,18 @@ impl Book {
         self.term == Some(0)
     }
 
-    /// Whether whoever keeps it is who did when it was opened.
+    /// Returns whether this node's coordinator role and term are unchanged since the state was loaded.
     fn is_kept(&self, registry: &Registry) -> bool {
         self.term == term(registry) && !self.journal.is_lost()
     }
 
-    /// Whether it says how transactions stand.
+    /// Returns whether this state is valid for readers: it follows the changelog, or this node is still its writer.
     fn tells(&self, registry: &Registry) -> bool {
         self.journal.follows() || self.is_kept(registry)
     }
 
-    /// What a client is told that is refused: a node that was succeeded, and has not heard of it, may be wrong.
+    /// Returns the error code to send for a rejected request. Before returning a fatal code, confirms that this node is
+    /// still the coordinator, because a deposed coordinator may have stale state.
     pub(crate) fn refuse(&self, code: i16) -> i16 {
         match code {
             error_code::PRODUCER_FENCED | error_code::INVALID_PRODUCER_ID_MAPPING | error_code::INVALID_TXN_STATE => {
@@ -318,7 +329,7 @@ impl Book {
         }
     }
 
-    /// Reads what another node has noted since, if one keeps the book.
+    /// Applies the changelog records that the coordinator on another node has written since the last call.
     fn catch_up(&self, registry: &Registry) -> Result<()> {
         if !self.journal.is_behind() {
             return Ok(());
@@ -337,25 +348,26 @@ impl Book {
             }
             ended.extend(lines.into_iter().flat_map(|line| table.apply(line)));
         }
-        // Readers of committed records see more now.
+        // The last stable offset has advanced, so wake `read_committed` readers.
         ended.into_iter().filter_map(|place| registry.partition(place).ok()).for_each(|partition| partition.tell());
         Ok(())
     }
 
-    /// Does all that was decided and is not done, unless somebody is at it.
+    /// Completes every decided transaction that no other thread is completing.
     fn carry_out_all(&self, broker: &Broker) {
         let left: Vec<_> = {
             let table = self.table.read();
             table.deadlines.keys().filter(|name| table.is_left(name)).cloned().collect()
         };
         for name in left {
-            // What fails is tried again: where the broker is alone, when its time is up.
+            // A failure is retried later; on a standalone broker, when the transaction times out.
             let _ = self.carry_out(broker, &name);
         }
     }
 
-    /// A power cut may have taken from a log what others had written before a transaction, so that it ends before the
-    /// offset noted for that (T-1). From now on whatever comes may be the transaction's.
+    /// Lowers each open transaction's first offset (TXN-1) to the log end offset where necessary. A power failure may
+    /// have lost earlier unsynced records, and the transaction's next records would then land below the recorded
+    /// offset.
     fn correct(&self, registry: &Registry) -> Result<()> {
         let end_of = |place: &TopicIdPartition| registry.partition(*place).ok().map(|partition| partition.log().end());
         let mut table = self.table.write();
@@ -378,14 +390,14 @@ impl Book {
         self.journal.sync_to(end)
     }
 
-    /// A producer begins, under a name that may have been another's: that one is fenced, and its transaction aborted.
-    /// Its id and epoch.
+    /// Handles InitProducerId for a transactional ID: fences any previous producer, aborts its open transaction, and
+    /// returns the new producer ID and epoch.
     ///
     /// # Errors
-    /// Kafka's code.
+    /// A Kafka error code, such as `PRODUCER_FENCED` or `CONCURRENT_TRANSACTIONS`.
     pub(crate) fn begin(&self, broker: &Broker, claim: Claim<'_>, timeout: Duration) -> Result<(i64, i16), i16> {
         let fresh = broker.registry().home().producer_ids.unnamed().map_err(failed)?;
-        // One that was there before says who it was.
+        // A producer that reinitializes sends its current ID and epoch.
         let before = (claim.id >= 0).then_some((claim.id, claim.epoch));
         let check = |producer: &Producer| match before {
             Some(before) if before != (producer.id, producer.epoch) && Some(before) != producer.before => {
@@ -400,7 +412,7 @@ impl Book {
             known.map_or(Ok(true), check)?;
             let (id, epoch) = match known {
                 Some(producer) if producer.is_under_way() => return Err(error_code::CONCURRENT_TRANSACTIONS),
-                // It has had no answer.
+                // A retry: the producer missed the previous response.
                 Some(Producer { id, epoch, stage: Stage::Fresh, before: Some(known), .. })
                     if Some(*known) == before =>
                 {
@@ -417,8 +429,9 @@ impl Book {
         Ok((id, epoch))
     }
 
-    /// Aborts a transaction that is open, with a new epoch, so that its producer can do no more; `wants` has a last word.
-    /// What was decided before, and not carried out, is. `before` is who asks, if it is that producer itself.
+    /// Aborts the open transaction of `name` and bumps the epoch to fence its producer. A transaction that is already
+    /// decided is completed instead. Does nothing unless `wants` returns true. `before` is the producer's ID and epoch
+    /// if the producer itself requested the bump.
     fn fence(
         &self,
         broker: &Broker,
@@ -441,17 +454,19 @@ impl Book {
         self.carry_out(broker, name).map(drop).map_err(failed)
     }
 
-    /// Notes a producer in table and journal, in the page cache.
+    /// Writes a transactional ID's metadata to the changelog and the table, without fsync. Returns the offset to sync
+    /// to.
     fn note(&self, table: &mut Table, name: &str, producer: Producer) -> Result<Offset> {
         let end = self.journal.append([noted(name, &producer)])?;
         table.put(name, Some(producer));
         Ok(end)
     }
 
-    /// Changes a transaction that is open, or opens one, and waits until that is on the disk (T-1).
+    /// Applies `change` to the open transaction, starting one if needed, and waits until the result is durable (TXN-1).
     ///
     /// # Errors
-    /// Kafka's code.
+    /// A Kafka error code if the producer is unknown or fenced, its last transaction is still completing, or the write
+    /// fails.
     fn change(&self, broker: &Broker, claim: Claim<'_>, change: impl FnOnce(&mut Producer)) -> Result<(), i16> {
         let end = {
             let mut table = self.table.write();
@@ -470,7 +485,7 @@ impl Book {
                 && known.partitions == producer.partitions
                 && known.commits == producer.commits;
             match is_same {
-                // Whoever has noted it may still wait for the disk.
+                // Another request may have written the same change without having synced it yet.
                 true => self.journal.end(),
                 false => self.note(&mut table, claim.name, producer).map_err(failed)?,
             }
@@ -478,7 +493,7 @@ impl Book {
         self.journal.sync_to(end).map_err(failed)
     }
 
-    /// A transaction is about to write to these partitions.
+    /// Adds partitions to the producer's transaction before the producer writes to them.
     ///
     /// # Errors
     /// As [`change`](Self::change).
@@ -494,8 +509,8 @@ impl Book {
         if replicated.is_empty() { Ok(()) } else { self.admit(claim, &replicated) }
     }
 
-    /// Has partitions be here as far as the last one who kept the book had written to them: or a producer's last marker might
-    /// come behind the offset that is noted for its next transaction.
+    /// Waits until the local replicas have caught up with the previous coordinator's writes. Otherwise a producer's
+    /// last marker could land after the first offset recorded for its next transaction.
     fn level_with(&self, partitions: &[&Arc<Partition>]) -> Result<()> {
         let is_level = |partition: &Partition| self.level.lock().contains(&partition.log().place());
         let behind: Vec<_> = partitions.iter().copied().filter(|partition| !is_level(partition)).collect();
@@ -504,8 +519,8 @@ impl Book {
         Ok(())
     }
 
-    /// Has the replicas of partitions take what a transaction writes (T-3). Who ends it meanwhile waits, so that the markers
-    /// come behind.
+    /// Tells the partitions' replicas to accept the transaction's writes (TXN-3). A concurrent commit or abort waits,
+    /// so that its markers follow the admission.
     fn admit(&self, claim: Claim<'_>, partitions: &[&Arc<Partition>]) -> Result<(), i16> {
         let ending = Arc::clone(&self.table.read().find(claim)?.ending);
         let _ending = ending.lock();
@@ -516,12 +531,12 @@ impl Book {
         replication::admit(&replicated, claim.id, claim.epoch, self.election()).map_err(failed)
     }
 
-    /// What partitions know its keeper by.
+    /// Returns the coordinator epoch, which partitions use to reject a deposed coordinator.
     fn election(&self) -> i32 {
         i32::try_from(self.term.unwrap_or(0)).unwrap_or(i32::MAX)
     }
 
-    /// Offsets of a group are to be committed with the transaction.
+    /// Adds group offsets to the transaction. They are committed if the transaction commits.
     ///
     /// # Errors
     /// As [`change`](Self::change).
@@ -532,7 +547,7 @@ impl Book {
         group: &str,
         commits: Vec<(TopicIdPartition, PendingCommit)>,
     ) -> Result<(), i16> {
-        // An offset that outlived its records in a power cut would make the group skip the next ones at those offsets.
+        // Sync the records first. If a power failure lost them but kept the offset, the group would skip new records.
         for (place, commit) in &commits {
             let partition = broker.registry().partition(*place).map_err(failed)?;
             partition.log().sync_to(commit.offset.min(partition.log().end())).map_err(failed)?;
@@ -541,10 +556,10 @@ impl Book {
         self.change(broker, claim, |producer| producer.commits.extend(commits))
     }
 
-    /// Lets a transaction write to a partition for as long as the answer is held (T-3).
+    /// Returns a guard that keeps the transaction open while the caller appends to the partition (TXN-3).
     ///
     /// # Errors
-    /// Kafka's code.
+    /// A Kafka error code if the producer is unknown or fenced, or the partition is not in its open transaction.
     pub(crate) fn writing(&self, claim: Claim<'_>, place: TopicIdPartition) -> Result<impl Drop + '_, i16> {
         let table = self.table.read();
         let producer = table.find(claim).map_err(|code| match code {
@@ -557,10 +572,11 @@ impl Book {
         Ok(table)
     }
 
-    /// Whether a producer may have a name, as far as is known here: what is open, the replicas of the partition know.
+    /// Checks that producer `id` does not belong to another transactional ID than `name`, as far as this node knows.
+    /// The partition's replicas check whether the transaction is open.
     ///
     /// # Errors
-    /// Kafka's code, if it has another.
+    /// `INVALID_PRODUCER_ID_MAPPING`.
     pub(crate) fn check_name(&self, name: &str, id: i64) -> Result<(), i16> {
         let table = self.table.read();
         let is_known = table.producers.get(name).is_some_and(|producer| producer.id == id);
@@ -570,10 +586,10 @@ impl Book {
         Err(error_code::INVALID_PRODUCER_ID_MAPPING)
     }
 
-    /// Ends a transaction. Asked again, it says the same.
+    /// Commits or aborts the producer's transaction. Repeating the call with the same outcome succeeds.
     ///
     /// # Errors
-    /// Kafka's code.
+    /// A Kafka error code if the producer is unknown or fenced, the outcome conflicts with the state, or a write fails.
     pub(crate) fn end(&self, broker: &Broker, claim: Claim<'_>, outcome: Outcome) -> Result<(), i16> {
         let (stage, done) = match outcome {
             Outcome::Committed => (Stage::Committing, Stage::Committed),
@@ -584,7 +600,7 @@ impl Book {
             let producer = table.find(claim)?.clone();
             match producer.stage {
                 Stage::Open => _ = self.note(&mut table, claim.name, Producer { stage, ..producer }).map_err(failed)?,
-                // An earlier try has failed on the way, or is at it.
+                // A retry: an earlier attempt has finished, has failed midway, or is still running.
                 known if known == stage || known == done => {}
                 Stage::Committing | Stage::Aborting => return Err(error_code::CONCURRENT_TRANSACTIONS),
                 Stage::Fresh | Stage::Committed | Stage::Aborted => return Err(error_code::INVALID_TXN_STATE),
@@ -592,28 +608,28 @@ impl Book {
         }
         match self.carry_out(broker, claim.name).map_err(failed)? {
             Carried::Out => Ok(()),
-            // It was the last transaction that has ended so, unless a successor of this node knows of another.
+            // The last transaction had this outcome, but a newer coordinator may know of a later one.
             Carried::Before => self.journal.confirm().map_err(failed),
         }
     }
 
-    /// Whoever holds this keeps others from carrying out what was decided about a producer's transaction.
+    /// Returns the lock that must be held to complete the transaction of `name`.
     #[cfg(test)]
     pub(crate) fn ending(&self, name: &str) -> Arc<Mutex<()>> {
-        Arc::clone(&self.table.read().producers.get(name).expect("it is known").ending)
+        Arc::clone(&self.table.read().producers.get(name).expect("the transactional ID exists").ending)
     }
 
-    /// Notes a decision, and does nothing about it: as if the process ended there.
+    /// Persists a commit or abort decision without executing it, to simulate a crash at that point.
     #[cfg(test)]
     pub(crate) fn decide(&self, name: &str, stage: Stage) {
         let mut table = self.table.write();
-        let producer = table.producers.get(name).cloned().expect("it is known");
-        let end = self.note(&mut table, name, Producer { stage, ..producer }).expect("noted");
-        drop(table); // J-5
+        let producer = table.producers.get(name).cloned().expect("the transactional ID exists");
+        let end = self.note(&mut table, name, Producer { stage, ..producer }).expect("append succeeds");
+        drop(table); // CHANGELOG-5
         self.journal.sync_to(end).expect("synced");
     }
 
-    /// Does what was decided about a transaction.
+    /// Completes a decided transaction: commits its offsets, writes its markers, and persists the final state.
     fn carry_out(&self, broker: &Broker, name: &str) -> Result<Carried> {
         let Some(ending) = self.table.read().producers.get(name).map(|producer| Arc::clone(&producer.ending)) else {
             return Ok(Carried::Before);
@@ -627,10 +643,10 @@ impl Book {
         let (outcome, stage) = match producer.stage {
             Stage::Committing => (Outcome::Committed, Stage::Committed),
             Stage::Aborting => (Outcome::Aborted, Stage::Aborted),
-            // Another was quicker.
+            // Another thread has completed the transaction.
             _ => return Ok(Carried::Before),
         };
-        self.journal.sync_to(noted_to)?; // T-2
+        self.journal.sync_to(noted_to)?; // TXN-2
         self.commit(broker, name)?;
         let marked = self.mark(broker.registry(), &producer, outcome)?;
         let ended = Producer { stage, partitions: BTreeMap::new(), commits: BTreeMap::new(), ..producer.clone() };
@@ -647,25 +663,26 @@ impl Book {
             end
         };
         self.journal.sync_to(end)?;
-        // Readers of committed records see more now.
+        // The last stable offset has advanced, so wake `read_committed` readers.
         marked.iter().for_each(|(partition, _)| partition.tell());
         self.keep_short(broker);
         Ok(Carried::Out)
     }
 
-    /// Commits the offsets of a transaction if it was decided that they count.
+    /// Commits a transaction's pending group offsets, if the transaction is committing.
     fn commit(&self, broker: &Broker, name: &str) -> Result<()> {
         let Some(producer) = self.table.read().producers.get(name).cloned() else { return Ok(()) };
         if producer.stage != Stage::Committing || producer.commits.is_empty() {
             return Ok(());
         }
         commit_offsets(broker, &producer)?;
-        // Who does the rest once more does not do this again: the group may have come further.
+        // Clear the offsets, so that a retry of the remaining steps cannot overwrite newer commits of the group.
         let committed = Producer { commits: BTreeMap::new(), ..producer };
         self.note(&mut self.table.write(), name, committed).map(drop)
     }
 
-    /// Has the markers of a transaction on the disk (T-4): the partitions that are still there, each with the marker's offset.
+    /// Writes a transaction's markers and waits until they are on disk (TXN-4). Returns each partition that still
+    /// exists, with the offset of its marker.
     fn mark(
         &self,
         registry: &Registry,
@@ -677,7 +694,7 @@ impl Book {
         for place in producer.partitions.keys() {
             let partition = match registry.partition(*place) {
                 Err(error) if is_gone(&error) => continue,
-                // One that cannot be opened now has its marker later, or aborted records would count there.
+                // Fail and retry later. Skipping the marker would make aborted records visible in this partition.
                 partition => partition?,
             };
             let bytes = marker(producer.id, producer.epoch, self.election(), outcome);
@@ -703,7 +720,7 @@ impl Book {
     fn keep_short(&self, broker: &Broker) {
         let live = self.table.read().len();
         if self.journal.is_mostly_old(live) {
-            // If it fails the journal is as good as before, and longer.
+            // If the rewrite fails, the changelog is still valid, only longer.
             let _ = self.journal.rewrite(|| {
                 let mut table = self.table.write();
                 table.forget(broker.registry());
@@ -754,8 +771,8 @@ impl Book {
         Some(needed)
     }
 
-    /// Gives up transactions whose time is up, where the broker is alone: in a cluster [somebody](Transactions::look_after)
-    /// does by himself. Waits for the disk if there are any.
+    /// Aborts timed-out transactions on a standalone broker, blocking on disk I/O if there are any. In a cluster,
+    /// [`Transactions::run_maintenance`] does this instead.
     pub(crate) fn expire(&self, broker: &Broker) {
         if self.is_alone() {
             self.give_up(broker);
@@ -769,29 +786,30 @@ impl Book {
             table.deadlines.iter().filter(|(_, deadline)| **deadline <= now).map(|(name, _)| name.clone()).collect()
         };
         for name in late {
-            // What fails is tried by the next one.
+            // A failure is retried on the next call.
             let _ = self.fence(broker, &name, None, |producer| Ok(producer.deadline() <= now));
         }
     }
 
-    /// How long until somebody is to [give up](Self::expire) the next one.
+    /// Returns the time until the next transaction times out. Returns `None` if none is in progress, or in a cluster.
     pub(crate) fn patience(&self, now: Timestamp) -> Option<Duration> {
         let next = self.table.read().deadlines.values().min().copied().filter(|_| self.is_alone())?;
         Some(Duration::from_millis(u64::try_from(next.0.saturating_sub(now.0)).unwrap_or(0)))
     }
 
-    /// The end of what readers of committed records may see: `visible` where no transaction is under way before it. That must
-    /// have been looked up before the [book](Transactions::book).
+    /// Returns the last stable offset: the first offset of the earliest unfinished transaction, or `visible` if that is
+    /// lower. The caller must read `visible` before calling [`Transactions::coordinator`].
     pub(crate) fn stable_end(&self, place: TopicIdPartition, visible: Offset) -> Offset {
         self.table.read().stable_end(place, visible)
     }
 
-    /// The transactions that were aborted among these offsets: the offsets up to its marker and the producer id of each.
+    /// Returns the aborted transactions that overlap `offsets`, each as its offset range up to the marker and its
+    /// producer ID.
     pub(crate) fn aborted(&self, place: TopicIdPartition, offsets: Range<Offset>) -> Vec<(Range<Offset>, i64)> {
         self.table.read().aborted(place, offsets)
     }
 
-    /// Where a group's offsets may be others soon.
+    /// Returns the partitions for which `group` has offset commits pending in an unfinished transaction.
     pub(crate) fn unstable(&self, group: &str) -> BTreeSet<TopicIdPartition> {
         let table = self.table.read();
         let under_way = table.producers.values().filter(|producer| producer.is_under_way());

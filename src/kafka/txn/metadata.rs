@@ -1,4 +1,4 @@
-//! One transactional producer: who it is, how its transaction stands, and how that is noted (F-23).
+//! The metadata of one transactional ID, and its changelog encoding (F-23).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::common::byte_reader::ByteReader;
 use crate::common::types::{LeaderEpoch, Offset, Timestamp, TopicId};
 use crate::platform::sync::plain::Mutex;
 
-/// A producer as it names itself.
+/// The transactional ID, producer ID and epoch that a request presents.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Claim<'a> {
     pub(crate) name: &'a str,
@@ -18,13 +18,13 @@ pub(crate) struct Claim<'a> {
     pub(crate) epoch: i16,
 }
 
-/// How a producer's last transaction stands.
+/// The state of a producer's latest transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Stage {
-    /// There was none since the producer began.
+    /// The producer has not started a transaction since it was initialized.
     Fresh = 0,
     Open = 1,
-    /// It was decided, and is being carried out: also after a crash.
+    /// The commit is decided and will be completed, even after a crash. Kafka's `PrepareCommit`.
     Committing = 2,
     Aborting = 3,
     Committed = 4,
@@ -39,7 +39,7 @@ pub(crate) struct PendingCommit {
     pub(crate) metadata: String,
 }
 
-/// What is known of a transactional id.
+/// The coordinator's state for one transactional ID.
 #[derive(Clone, Debug)]
 pub(crate) struct Producer {
     pub(crate) id: i64,
@@ -47,19 +47,19 @@ pub(crate) struct Producer {
     pub(crate) timeout: Duration,
     pub(crate) stage: Stage,
     pub(crate) began: Timestamp,
-    /// Where it writes, each with an offset before which it has written nothing.
+    /// The transaction's partitions, each with a lower bound on the offsets that the transaction has written there.
     pub(crate) partitions: BTreeMap<TopicIdPartition, Offset>,
-    /// By group and partition.
+    /// Pending offset commits, by group and partition.
     pub(crate) commits: BTreeMap<(String, TopicIdPartition), PendingCommit>,
-    /// Its id and epoch when it asked for the present ones, until it begins a transaction: it may have had no answer, and ask
-    /// again as whom it was.
+    /// The previous producer ID and epoch, kept until the next transaction starts. A producer that missed the
+    /// InitProducerId response retries with them.
     pub(crate) before: Option<(i64, i16)>,
-    /// Held by the one who carries out what was decided.
+    /// Lock held by the thread that is completing the transaction.
     pub(crate) ending: Arc<Mutex<()>>,
 }
 
 const VERSION: u16 = 2; // F-23
-/// Of a producer that was nobody before.
+/// Encoding version for metadata without a previous producer ID and epoch.
 const PLAIN_VERSION: u16 = 1; // F-23
 const NO_EPOCH: LeaderEpoch = -1;
 
@@ -78,24 +78,24 @@ impl Producer {
         }
     }
 
-    /// Whether it is not known yet what becomes of its records, or not to all.
+    /// Returns whether a transaction is open, or decided but not yet complete.
     pub(crate) fn is_under_way(&self) -> bool {
         matches!(self.stage, Stage::Open | Stage::Committing | Stage::Aborting)
     }
 
-    /// When its transaction is given up.
+    /// Returns the time at which the transaction times out.
     pub(crate) fn deadline(&self) -> Timestamp {
         let timeout = i64::try_from(self.timeout.as_millis()).unwrap_or(i64::MAX);
         Timestamp(self.began.0.saturating_add(timeout))
     }
 
-    /// F-23.
+    /// Encodes the metadata as a changelog value (F-23).
     pub(crate) fn encode(&self) -> Vec<u8> {
         let version = if self.before.is_some() { VERSION } else { PLAIN_VERSION };
         let mut bytes = version.to_le_bytes().to_vec();
         bytes.extend(self.id.to_le_bytes());
         bytes.extend(self.epoch.to_le_bytes());
-        bytes.extend((self.timeout.as_millis() as u64).to_le_bytes()); // at most an i32 of them
+        bytes.extend((self.timeout.as_millis() as u64).to_le_bytes()); // the timeout came from an i32 of milliseconds
         bytes.push(self.stage as u8);
         bytes.extend(self.began.0.to_le_bytes());
         bytes.extend((self.partitions.len() as u32).to_le_bytes());
@@ -118,13 +118,13 @@ impl Producer {
         bytes
     }
 
-    /// F-23.
+    /// Decodes the metadata from a changelog value (F-23).
     ///
     /// # Errors
-    /// [`Strange`].
+    /// [`RecordDecodeError`] if the value is malformed or has an unsupported version.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Strange> {
         let mut reader = ByteReader::new(bytes);
-        let malformed = Strange::Malformed("it is not a transaction");
+        let malformed = Strange::Malformed("the value is not valid transaction metadata");
         match reader.u16().ok_or(malformed)? {
             version @ PLAIN_VERSION..=VERSION => decode_producer(reader, version).ok_or(malformed),
             found => Err(Strange::Version { found, supported: VERSION }),
@@ -174,22 +174,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_transaction_is_read_back_as_it_was_noted_and_no_part_of_it_is_taken_for_one() {
+    fn metadata_round_trips_and_rejects_truncation() {
         let mut producer = Producer::new(7, 3, Duration::from_secs(60));
         (producer.stage, producer.began) = (Stage::Committing, Timestamp(-5));
         producer.partitions.insert((TopicId(9), 2), 77);
         let commit = PendingCommit { offset: 5, leader_epoch: Some(0), metadata: "m".into() };
         producer.commits.insert(("g".into(), (TopicId(8), 1)), commit);
         let bytes = producer.encode(); // F-23
-        let read = Producer::decode(&bytes).expect("it was noted");
+        let read = Producer::decode(&bytes).expect("valid encoding");
         assert_eq!(format!("{read:?}"), format!("{producer:?}"));
         assert_eq!(bytes[..12], [1, 0, 7, 0, 0, 0, 0, 0, 0, 0, 3, 0], "version, id, epoch");
         let renewed = Producer { before: Some((6, i16::MAX)), ..producer };
         let more = renewed.encode();
-        assert_eq!(Producer::decode(&more).expect("it was noted").before, renewed.before);
+        assert_eq!(Producer::decode(&more).expect("valid encoding").before, renewed.before);
         assert_eq!((more[0], more.len()), (2, bytes.len() + 10), "F-23");
         for whole in [bytes, more] {
-            (0..whole.len()).for_each(|len| _ = Producer::decode(&whole[..len]).expect_err("it was cut"));
+            (0..whole.len()).for_each(|len| _ = Producer::decode(&whole[..len]).expect_err("truncated"));
         }
         let later = Producer::decode(&[3, 0]).expect_err("a later version");
         assert_eq!(later, Strange::Version { found: 3, supported: 2 });

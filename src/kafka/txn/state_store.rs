@@ -1,4 +1,4 @@
-//! What is known of all transactions: a table, and how each line of it is noted (F-23).
+//! The in-memory table of all transactions, and the encoding of its changelog records (F-23).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,38 +16,39 @@ use crate::kafka::protocol::error_code;
 const PRODUCER_KEY: u16 = 1; // F-23
 const ABORTED_KEY: u16 = 2; // F-23
 
-/// How long a transactional id is remembered that begins nothing. Kafka's `transactional.id.expiration.ms`.
+/// Time after which an unused transactional ID expires. Kafka's `transactional.id.expiration.ms`.
 const EXPIRATION: Duration = Duration::from_secs(7 * 86_400);
 
-/// The producers with their transactions, and what was aborted.
+/// The metadata of every transactional ID, and the index of aborted transactions.
 #[derive(Debug, Default)]
 pub(crate) struct Table {
     pub(crate) producers: BTreeMap<String, Producer>,
-    /// Where transactions under way have written nothing before, by partition and producer id.
+    /// First offset of each unfinished transaction, by partition and producer ID.
     open: BTreeMap<TopicIdPartition, BTreeMap<i64, Offset>>,
-    /// By partition and the offset of the marker: whose, and from where on.
+    /// Producer ID and first offset of each aborted transaction, by partition and marker offset.
     aborted: BTreeMap<TopicIdPartition, BTreeMap<Offset, (i64, Offset)>>,
-    /// When transactions that are open are given up, and decided ones tried again that could not be carried out.
+    /// Timeout of each unfinished transaction. At that time an open one is aborted, and completion of a decided one is
+    /// retried.
     pub(crate) deadlines: BTreeMap<String, Timestamp>,
 }
 
-/// A line of the table, as it was noted.
+/// A decoded record of the transaction changelog. A `None` value is a tombstone.
 #[derive(Debug)]
 pub(crate) enum Line {
     Producer(String, Option<Producer>),
     Aborted(Aborted, Option<(i64, Offset)>),
 }
 
-/// A partition, and the offset of the marker there.
+/// Key of an aborted transaction: the partition and the offset of the abort marker.
 type Aborted = (TopicIdPartition, Offset);
 
 impl Line {
-    /// Reads what was noted.
+    /// Decodes a changelog record.
     ///
     /// # Errors
-    /// [`Strange`].
+    /// [`RecordDecodeError`] if the record is malformed or has an unsupported version.
     pub(crate) fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Self, Strange> {
-        let malformed = Strange::Malformed("it is neither a transaction nor an aborted one");
+        let malformed = Strange::Malformed("the record is not a valid transaction changelog entry");
         let mut rest = ByteReader::new(key);
         match rest.u16().ok_or(malformed)? {
             PRODUCER_KEY => {
@@ -69,7 +70,7 @@ impl Line {
 }
 
 impl Table {
-    /// Has a line hold. Gives the partitions in which a transaction has ended by it.
+    /// Applies a changelog record. If the record ends a transaction, returns that transaction's partitions.
     pub(crate) fn apply(&mut self, line: Line) -> Vec<TopicIdPartition> {
         match line {
             Line::Producer(name, producer) => {
@@ -89,7 +90,7 @@ impl Table {
         }
     }
 
-    /// Puts a producer in the place of what was known of it.
+    /// Replaces or removes the metadata of a transactional ID, and updates the indexes.
     pub(crate) fn put(&mut self, name: &str, producer: Option<Producer>) {
         if let Some(old) = self.producers.remove(name) {
             for place in old.partitions.keys() {
@@ -112,10 +113,10 @@ impl Table {
         self.producers.insert(name.into(), producer);
     }
 
-    /// The producer that somebody says to be.
+    /// Returns the metadata of the transactional ID in `claim`, after checking the producer ID and epoch.
     ///
     /// # Errors
-    /// Kafka's code.
+    /// `INVALID_PRODUCER_ID_MAPPING` or `PRODUCER_FENCED`.
     pub(crate) fn find(&self, claim: Claim<'_>) -> Result<&Producer, i16> {
         match self.producers.get(claim.name) {
             Some(producer) if producer.id != claim.id => Err(error_code::INVALID_PRODUCER_ID_MAPPING),
@@ -125,13 +126,15 @@ impl Table {
         }
     }
 
-    /// The end of what readers of committed records may see: `visible` where no transaction is under way before it.
+    /// Returns the last stable offset: the first offset of the earliest unfinished transaction, or `visible` if that is
+    /// lower.
     pub(crate) fn stable_end(&self, place: TopicIdPartition, visible: Offset) -> Offset {
         let first = self.open.get(&place).and_then(|open| open.values().min());
         first.map_or(visible, |first| visible.min(*first))
     }
 
-    /// The transactions that were aborted among these offsets: the offsets up to its marker and the producer id of each.
+    /// Returns the aborted transactions that overlap `offsets`, each as its offset range up to the marker and its
+    /// producer ID.
     pub(crate) fn aborted(&self, place: TopicIdPartition, offsets: Range<Offset>) -> Vec<(Range<Offset>, i64)> {
         let Some(aborted) = self.aborted.get(&place) else { return Vec::new() };
         let among = aborted.range(offsets.start..).map(|(marker, (id, first))| (*first..*marker, *id));
@@ -143,8 +146,8 @@ impl Table {
         self.aborted.get(&place)?.range(from..).next().map(|(marker, _)| *marker)
     }
 
-    /// Notes an aborted transaction, and forgets those that lie before `start`: retention has let go of them, so nobody reads
-    /// them any more. What is to be noted in the journal.
+    /// Records an aborted transaction, and removes those before the log start offset `start`, whose records retention
+    /// has deleted. Returns the changes for the changelog.
     pub(crate) fn abort(
         &mut self,
         place: TopicIdPartition,
@@ -158,7 +161,7 @@ impl Table {
         changes
     }
 
-    /// Removes the aborted transactions whose markers lie before `offset`, and returns the changes for the journal.
+    /// Removes the aborted transactions whose markers are before `offset`, and returns the changes for the changelog.
     pub(crate) fn prune_aborted(&mut self, place: TopicIdPartition, offset: Offset) -> Vec<Change> {
         let Some(aborted) = self.aborted.get_mut(&place) else { return Vec::new() };
         let kept = aborted.split_off(&offset);
@@ -172,34 +175,34 @@ impl Table {
         expired.map(|(name, _)| name)
     }
 
-    /// Removes the expired transactional ids, and returns the changes for the journal.
+    /// Removes the expired transactional IDs, and returns the changes for the changelog.
     pub(crate) fn remove_expired_ids(&mut self, now: Timestamp) -> Vec<Change> {
         let expired: Vec<String> = self.expired_ids(now).cloned().collect();
         expired.iter().for_each(|name| self.put(name, None));
         expired.iter().map(|name| Change { key: producer_key(name), value: None }).collect()
     }
 
-    /// Forgets who has begun no transaction for long, and what was aborted in topics that are gone. The journal forgets
-    /// it when it is written anew.
+    /// Removes expired transactional IDs and the aborted transactions of deleted topics. The changelog keeps these
+    /// entries until it is rewritten.
     pub(crate) fn forget(&mut self, registry: &Registry) {
         self.remove_expired_ids(registry.home().clock.now());
         let topics = registry.ids();
         self.aborted.retain(|(topic, _), _| topics.contains(topic));
     }
 
-    /// Whether it was decided how a producer's transaction ends, and nobody is at it.
+    /// Returns whether the transaction of `name` is decided but no thread is completing it.
     pub(crate) fn is_left(&self, name: &str) -> bool {
         let is_decided = |producer: &&Producer| matches!(producer.stage, Stage::Committing | Stage::Aborting);
         let decided = self.producers.get(name).filter(is_decided);
         decided.is_some_and(|producer| producer.ending.try_lock().is_some())
     }
 
-    /// Where transactions are under way.
+    /// Returns the partitions that have unfinished transactions.
     pub(crate) fn open_places(&self) -> Vec<TopicIdPartition> {
         self.open.keys().copied().collect()
     }
 
-    /// Everything, as it is noted.
+    /// Returns the whole table as changelog records.
     pub(crate) fn changes(&self) -> Vec<Change> {
         let producers = self.producers.iter().map(|(name, producer)| noted(name, producer));
         let aborted = self.aborted.iter().flat_map(|(place, aborted)| {
@@ -208,13 +211,13 @@ impl Table {
         producers.chain(aborted).collect()
     }
 
-    /// How many lines there are.
+    /// Returns the number of entries in the table.
     pub(crate) fn len(&self) -> usize {
         self.producers.len() + self.aborted.values().map(BTreeMap::len).sum::<usize>()
     }
 }
 
-/// A producer, as it is noted.
+/// Encodes a transactional ID's metadata as a changelog record.
 pub(crate) fn noted(name: &str, producer: &Producer) -> Change {
     Change { key: producer_key(name), value: Some(producer.encode()) }
 }

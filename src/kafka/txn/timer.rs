@@ -1,7 +1,7 @@
-//! The timer of a single broker's transaction coordinator. In a cluster the coordinating node has a task for this.
+//! The timer of a standalone broker's transaction coordinator. In a cluster, the coordinator's node has a task instead.
 //!
-//! It aborts transactions whose timeout is up, expires transactional ids and prunes the aborted transactions. It needs no
-//! port and no request. A broker that has never had a transaction has no thread for it.
+//! The timer aborts timed-out transactions, expires transactional IDs and prunes the index of aborted transactions. It
+//! runs without a listener or requests. Its thread starts only once the broker has had a transaction.
 
 use std::sync::{Arc, Once, Weak};
 use std::time::Duration;
@@ -56,7 +56,7 @@ struct TransactionTimer {
     started: Once,
 }
 
-/// The part that the thread and a manual clock share with the owner.
+/// The timer state that the timer thread and a manual clock share with [`TransactionTimer`].
 #[derive(Debug)]
 struct Ticker {
     /// Held during a tick. The owner empties it when it is dropped, so that the thread never keeps the directory locked.
@@ -67,7 +67,7 @@ struct Ticker {
 #[derive(Debug)]
 struct TickState {
     broker: Broker,
-    /// In the clock's uptime.
+    /// Clock uptime at which the next cleanup is due.
     cleanup_at: Duration,
 }
 
@@ -80,7 +80,7 @@ impl Ticker {
         }
     }
 
-    /// Does what is due, and returns the time until the next tick; `None` once the broker is closed.
+    /// Runs the due aborts and cleanup. Returns the time until the next tick, or `None` once the broker is closed.
     fn tick(&self) -> Option<Duration> {
         let mut state = self.state.lock();
         let TickState { broker, cleanup_at } = state.as_mut()?;
@@ -94,7 +94,7 @@ impl Ticker {
             *cleanup_at = home.clock.uptime().saturating_add(CLEANUP_INTERVAL);
             book.clean_up(broker);
         }
-        // A deadline that has passed is that of an abort that failed.
+        // A deadline in the past belongs to a failed abort, which is retried after `TICK_MAX`.
         let next = book.patience(home.clock.now()).filter(|next| !next.is_zero());
         Some(next.map_or(TICK_MAX, |next| next.min(TICK_MAX)))
     }

@@ -21,7 +21,7 @@ impl InitialDelay {
         (!period.is_zero()).then_some(Self { period, ends, limit, has_new_member: false })
     }
 
-    /// Notes that another member has joined.
+    /// Records that another member has joined.
     pub(super) fn add_member(&mut self) {
         self.has_new_member = true;
     }

@@ -1,14 +1,14 @@
-//! One group of Kafka's classic protocol: JoinGroup, SyncGroup, Heartbeat, LeaveGroup.
+//! The state machine of one group in Kafka's classic protocol: JoinGroup, SyncGroup, Heartbeat and LeaveGroup.
 //!
-//! A state machine that waits for nobody: whoever calls moves it on, and time is an argument. It does what Kafka's own
-//! coordinator does, since that is what every client was tested with. A generation is made in two steps that all
-//! members take together:
+//! It never blocks: callers drive it and pass in the time. It follows Kafka's own coordinator, because every client was
+//! tested against that. A rebalance creates a generation in two phases:
 //!
-//! 1. Somebody joins, leaves or is late: the others hear of it with their heartbeats, give up what they must and join
-//!    anew. Nobody is answered before all have joined, or the slowest one's rebalance timeout is over.
-//! 2. The leader shares out, and everybody hears its own share. The leader is a member that the server has chosen
-//!    ([`Leader::Member`]): the server does not read what it says. Or it is the server itself ([`Leader::Server`]): then
-//!    no member is told that it leads.
+//! 1. Join. A member joins, leaves or times out. The others learn of the rebalance from their heartbeats, revoke
+//!    partitions and rejoin. JoinGroup responses are held until all have joined or the longest rebalance timeout
+//!    expires.
+//! 2. Sync. The leader computes the assignments, and each member receives its own. The leader is either a member that
+//!    the broker has chosen ([`Leader::Member`]), whose assignments are opaque to the broker, or the broker itself
+//!    ([`Leader::Server`]), in which case no member is told that it leads.
 
 mod initial_delay;
 mod snapshot;
@@ -20,55 +20,56 @@ use std::time::Duration;
 
 use self::initial_delay::InitialDelay;
 
-/// Who shares out.
+/// The party that computes a group's assignments: a member or the broker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Leader {
     Member,
     Server,
 }
 
-/// How far a group is, in Kafka's words.
+/// The state of a classic group, with Kafka's names.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Phase {
     Empty,
-    /// Members join, or join anew.
+    /// The group is waiting for members to join or rejoin.
     PreparingRebalance,
-    /// All have joined; the leader shares out.
+    /// All members have joined, and the group is waiting for the leader's assignment.
     CompletingRebalance,
     Stable,
 }
 
-/// Why a member is refused. Clients know what to do about each.
+/// The reason for rejecting a classic member's request. Each variant maps to a Kafka error code.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Refusal {
-    /// Join anew, as somebody new.
+    /// The member ID is unknown. The client must rejoin as a new member.
     UnknownMember,
-    /// Another has taken its static name: end.
+    /// Another client has taken over the `group.instance.id`. This client must stop.
     FencedInstance,
-    /// Join anew.
+    /// The generation is not the current one. The client must rejoin.
     IllegalGeneration,
-    /// Give up what you must, and join anew.
+    /// A rebalance has started. The client must revoke partitions as its assignor requires, and rejoin.
     RebalanceInProgress,
-    /// The group speaks of other things, or shares out in other ways.
+    /// The client's protocol type differs from the group's, or it has no assignor in common with the group.
     InconsistentProtocol,
-    /// Join again under this name: so that one whose answer was lost does not stay as a ghost.
+    /// The client must join again with this member ID. The extra step keeps a lost response from leaving an orphaned
+    /// member.
     MemberIdRequired(String),
-    /// There are [`MEMBERS_MAX`] others.
+    /// The group already has [`MEMBERS_MAX`] members.
     Full,
-    /// All groups together have said too much: try again later.
+    /// The memory limit for the member metadata of all groups is reached. The client should retry later.
     NoRoom,
 }
 
-/// What a member says when it joins.
+/// The contents of a JoinGroup request.
 #[derive(Clone, Debug)]
 pub(crate) struct Joining {
-    /// As it was called before; empty if it is new.
+    /// The client's member ID, or empty for a new member.
     pub(crate) member: String,
-    /// What it is called if it is new.
+    /// The member ID to assign if the member is new.
     pub(crate) fresh: String,
-    /// Its static name.
+    /// The `group.instance.id` of a static member.
     pub(crate) instance: Option<String>,
-    /// A new one is given its name first, and joins under that.
+    /// Whether a new member must first obtain its member ID and then join with it (KIP-394).
     pub(crate) asks_twice: bool,
     pub(crate) client: Client,
     pub(crate) session_timeout: Duration,
@@ -76,20 +77,20 @@ pub(crate) struct Joining {
     /// How long the group waits for more members if this is its first.
     pub(crate) initial_delay: Duration,
     pub(crate) protocol_type: String,
-    /// The ways of sharing out that it knows, dearest first, each with what it says to the leader.
+    /// Assignment protocols that the member supports, in order of preference, each with its subscription metadata.
     pub(crate) protocols: Vec<(String, Vec<u8>)>,
-    /// What it subscribes to, where the server leads and understands it.
+    /// The subscribed topics. Used when the broker computes the assignments.
     pub(crate) topics: BTreeSet<String>,
 }
 
-/// Who a member is, for people.
+/// A member's client ID and host, as shown in group descriptions.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Client {
     pub(crate) id: String,
     pub(crate) host: String,
 }
 
-/// A request that is answered once the others have come as far.
+/// Handle of a JoinGroup or SyncGroup request that is waiting for other members.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Ticket {
     pub(crate) member: String,
@@ -98,22 +99,22 @@ pub(crate) struct Ticket {
     generation: i32,
 }
 
-/// The answer to a join.
+/// The contents of a JoinGroup response.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Joined {
     pub(crate) generation: i32,
     pub(crate) member: String,
-    /// Empty where the server leads.
+    /// The leader's member ID, or empty if the broker computes the assignments.
     pub(crate) leader: String,
     pub(crate) protocol_type: String,
     pub(crate) protocol: String,
-    /// For the leader: all members, with what they say to it.
+    /// All members with their subscription metadata. Empty unless the response goes to the leader.
     pub(crate) members: Vec<JoinedMember>,
-    /// The leader came back under its static name: it leads on, and the shares stay as they are.
+    /// Whether the leader must skip assignment, because it is a static member that has rejoined a stable group.
     pub(crate) keeps_shares: bool,
 }
 
-/// A member, as its leader sees it.
+/// An entry of the member list in the leader's JoinGroup response.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct JoinedMember {
     pub(crate) member: String,
@@ -121,7 +122,7 @@ pub(crate) struct JoinedMember {
     pub(crate) metadata: Vec<u8>,
 }
 
-/// A group's place in the protocol, and its members.
+/// The protocol state and the members of a classic group.
 #[derive(Debug)]
 pub(crate) struct Classic {
     leads: Leader,
@@ -129,14 +130,14 @@ pub(crate) struct Classic {
     generation: i32,
     protocol_type: String,
     protocol: String,
-    /// By what it is called; `None` where the server leads, or nobody has joined yet.
+    /// The leader's member ID. `None` if the broker computes the assignments or the group is empty.
     leader: Option<String>,
     members: BTreeMap<String, Member>,
-    /// Static names, and who has them now.
+    /// The current member ID of each `group.instance.id`.
     names: BTreeMap<String, String>,
-    /// Names that were given and not used yet, each with its end. The others wait for them.
+    /// Pending members: IDs that were issued but have not joined yet, each with its expiry. A rebalance waits for them.
     promised: BTreeMap<String, Duration>,
-    /// When the step that the group is in ends for those who have not taken it.
+    /// Deadline for members to complete the current join or sync phase.
     step_ends: Duration,
     last_number: u64,
     /// Present while the first rebalance of an empty group waits for more members.
@@ -145,10 +146,10 @@ pub(crate) struct Classic {
     is_changed: bool,
 }
 
-/// A member, as the server sees it.
+/// The broker's state for one classic member.
 #[derive(Clone, Debug)]
 pub(crate) struct Member {
-    /// Stays when another comes under its static name; never given twice.
+    /// A unique number that is never reused. It is kept when a new client takes over the `group.instance.id`.
     pub(crate) number: u64,
     pub(crate) instance: Option<String>,
     pub(crate) client: Client,
@@ -157,28 +158,28 @@ pub(crate) struct Member {
     pub(crate) assignment: Vec<u8>,
     session_timeout: Duration,
     rebalance_timeout: Duration,
-    /// Late after this, unless it waits for an answer.
+    /// The session deadline. It is not enforced while an established member waits for a response.
     alive_until: Duration,
-    /// The join that waits for its answer.
+    /// Ticket number of the member's waiting JoinGroup request.
     joining: Option<u64>,
-    /// The sync that does.
+    /// Ticket number of the member's waiting SyncGroup request.
     syncing: Option<u64>,
-    /// It has asked for its share of this generation.
+    /// Whether the member has sent SyncGroup in this generation.
     has_synced: bool,
-    /// Has not been in any generation yet.
+    /// Whether the member has not been part of any generation yet.
     is_new: bool,
 }
 
-/// So many members has a group at most, with those who were promised a place: one for each connection that a port has
-/// if it is told nothing else. Kafka's `group.max.size`.
+/// Maximum size of a group, including pending members. It equals a listener's default connection limit. Kafka's
+/// `group.max.size`.
 pub(crate) const MEMBERS_MAX: usize = if cfg!(test) { 64 } else { 4096 };
-/// A new member whose client has gone away while it waited is not waited for longer. Kafka's number.
+/// Time after which a new member that is still waiting for its first generation is removed. Kafka uses the same value.
 const NEW_MEMBER_PATIENCE: Duration = Duration::from_secs(300);
-/// What a thing in a list takes beside its text, roughly.
+/// Estimated memory overhead of a collection entry, in addition to its strings.
 pub(crate) const ENTRY_BYTES: usize = 100;
 
 impl Classic {
-    /// A group without members.
+    /// Creates an empty group.
     pub(crate) fn new(leads: Leader) -> Self {
         Self {
             leads,
@@ -202,10 +203,10 @@ impl Classic {
         std::mem::take(&mut self.is_changed)
     }
 
-    /// Joins, for the first time or anew. [`joined`](Self::joined) has the answer.
+    /// Handles a join or rejoin. Poll [`joined`](Self::joined) for the response.
     ///
     /// # Errors
-    /// [`Refusal`]: nothing has changed then, but that a name may have been promised.
+    /// [`GroupError`]. The group is then unchanged, except that a pending member ID may have been issued.
     pub(crate) fn join(&mut self, now: Duration, joining: Joining) -> Result<Ticket, Refusal> {
         if !self.understands(&joining) {
             return Err(Refusal::InconsistentProtocol);
@@ -236,10 +237,10 @@ impl Classic {
         Ok(ticket)
     }
 
-    /// The answer to a join; `None` as long as others are waited for.
+    /// Returns the JoinGroup response for `ticket`, or `None` while the group waits for other members.
     ///
     /// # Errors
-    /// [`Refusal`].
+    /// [`GroupError`] if the member was removed or fenced, or has sent a newer JoinGroup request.
     pub(crate) fn joined(&self, ticket: &Ticket) -> Option<Result<Joined, Refusal>> {
         let member = match self.check(&ticket.member, ticket.instance.as_deref()) {
             Ok(member) => member,
@@ -247,16 +248,17 @@ impl Classic {
         };
         match member.joining {
             Some(number) if number == ticket.number => None,
-            // It has asked again, and waits for that answer now.
+            // A newer JoinGroup request of the member has replaced this one.
             Some(number) if number > ticket.number => Some(Err(Refusal::RebalanceInProgress)),
             _ => Some(Ok(self.describe_to(&ticket.member))),
         }
     }
 
-    /// Asks for the member's share; the leader brings everybody's. [`synced`](Self::synced) has the answer.
+    /// Handles SyncGroup. The leader passes all assignments in `shares`. Poll [`synced`](Self::synced) for the
+    /// response.
     ///
     /// # Errors
-    /// [`Refusal`].
+    /// [`GroupError`] if the member, generation or protocol does not match, or a new rebalance has started.
     pub(crate) fn sync(
         &mut self,
         now: Duration,
@@ -272,7 +274,7 @@ impl Classic {
             return Err(Refusal::RebalanceInProgress);
         }
         let number = self.next_number();
-        let member = self.members.get_mut(caller.member).expect("it was just checked");
+        let member = self.members.get_mut(caller.member).expect("the member was just checked");
         member.has_synced = true;
         member.alive_until = now.saturating_add(member.session_timeout);
         if self.phase == Phase::CompletingRebalance {
@@ -285,10 +287,10 @@ impl Classic {
         Ok(Ticket { member, instance, number, generation: caller.generation })
     }
 
-    /// The answer to a sync: the member's share; `None` as long as the leader is waited for.
+    /// Returns the member's assignment for `ticket`, or `None` while the group waits for the leader.
     ///
     /// # Errors
-    /// [`Refusal`].
+    /// [`GroupError`] if the member was removed or fenced, or a new rebalance has started.
     pub(crate) fn synced(&self, ticket: &Ticket) -> Option<Result<Vec<u8>, Refusal>> {
         let member = match self.check(&ticket.member, ticket.instance.as_deref()) {
             Ok(member) => member,
@@ -302,21 +304,21 @@ impl Classic {
         }
     }
 
-    /// A sign of life.
+    /// Handles a heartbeat, which extends the member's session.
     ///
     /// # Errors
-    /// [`Refusal`], above all [`Refusal::RebalanceInProgress`]: that is how a member hears that it is to join anew.
+    /// [`GroupError`]. In particular, [`GroupError::RebalanceInProgress`] tells the member to rejoin.
     pub(crate) fn heartbeat(&mut self, now: Duration, caller: Caller<'_>) -> Result<(), Refusal> {
         self.check_generation(caller)?;
-        let member = self.members.get_mut(caller.member).expect("it was just checked");
+        let member = self.members.get_mut(caller.member).expect("the member was just checked");
         member.alive_until = now.saturating_add(member.session_timeout);
         if self.phase == Phase::PreparingRebalance { Err(Refusal::RebalanceInProgress) } else { Ok(()) }
     }
 
-    /// A member leaves, static or not; one with a static name may be named by that alone.
+    /// Removes a member and starts a rebalance. A static member may be identified by `instance` alone.
     ///
     /// # Errors
-    /// [`Refusal::UnknownMember`], [`Refusal::FencedInstance`].
+    /// [`GroupError::UnknownMember`], [`GroupError::FencedInstance`].
     pub(crate) fn leave(&mut self, now: Duration, member: &str, instance: Option<&str>) -> Result<(), Refusal> {
         if self.promised.remove(member).is_none() {
             let by_name = instance.filter(|_| member.is_empty()).and_then(|name| self.names.get(name)).cloned();
@@ -329,22 +331,23 @@ impl Classic {
         Ok(())
     }
 
-    /// Whether a member may commit: those of the last generation may until there is another.
+    /// Checks that a member may commit offsets, and extends its session. Members may commit until the next generation
+    /// forms.
     ///
     /// # Errors
-    /// [`Refusal`].
+    /// [`GroupError`] if the member or generation does not match, or the group is waiting for its assignment.
     pub(crate) fn may_commit(&mut self, now: Duration, caller: Caller<'_>) -> Result<(), Refusal> {
         self.check_generation(caller)?;
         if self.phase == Phase::CompletingRebalance {
-            // What was the member's may be another's in a moment.
+            // The member's partitions may be about to move to another member.
             return Err(Refusal::RebalanceInProgress);
         }
-        let member = self.members.get_mut(caller.member).expect("it was just checked");
+        let member = self.members.get_mut(caller.member).expect("the member was just checked");
         member.alive_until = now.saturating_add(member.session_timeout);
         Ok(())
     }
 
-    /// Takes out who is late, and goes on without them. Who that was.
+    /// Evicts timed-out members, rebalances without them, and returns their member IDs.
     pub(crate) fn tick(&mut self, now: Duration) -> Vec<String> {
         self.promised.retain(|_, until| now < *until);
         let is_over = now >= self.step_ends;
@@ -366,13 +369,13 @@ impl Classic {
         late
     }
 
-    /// Has all members join anew.
+    /// Starts a rebalance, in which all members must rejoin.
     pub(crate) fn rebalance(&mut self, now: Duration) {
         if matches!(self.phase, Phase::PreparingRebalance) {
             return;
         }
         if self.phase == Phase::CompletingRebalance {
-            // Whoever waits for its share of a generation that is no more hears so.
+            // Fail the waiting SyncGroup requests, because their generation is abandoned.
             for member in self.members.values_mut() {
                 member.has_synced &= member.syncing.take().is_none();
             }
@@ -381,24 +384,25 @@ impl Classic {
         self.step_ends = now.saturating_add(self.rebalance_timeout());
     }
 
-    /// Whether the generation waits for the server to share out.
+    /// Returns whether the current generation is waiting for the broker to compute its assignment.
     pub(crate) fn awaits_server(&self) -> bool {
         self.leads == Leader::Server && self.phase == Phase::CompletingRebalance
     }
 
-    /// Decides who shares out, before the first member is here.
+    /// Sets the party that computes the assignments. The group must be empty.
     pub(crate) fn is_led_by(&mut self, leads: Leader) {
-        debug_assert!(self.members.is_empty(), "members were told who leads");
+        debug_assert!(self.members.is_empty(), "cannot change the leader kind of a group with members");
         self.leads = leads;
     }
 
-    /// Takes everybody out: they may come back, as somebody new.
+    /// Removes all members. Their clients can rejoin as new members.
     pub(crate) fn dismiss_all(&mut self) {
         let Self { generation, last_number, leads, .. } = *self;
         *self = Self { generation, last_number, is_changed: true, ..Self::new(leads) };
     }
 
-    /// Gives every member its share; those that are not named get an empty one.
+    /// Sets every member's assignment and makes the group stable. Members missing from `shares` get an empty
+    /// assignment.
     pub(crate) fn hand_out(&mut self, now: Duration, mut shares: BTreeMap<String, Vec<u8>>) {
         for (id, member) in &mut self.members {
             member.assignment = shares.remove(id).unwrap_or_default();
@@ -409,43 +413,43 @@ impl Classic {
         (self.phase, self.is_changed) = (Phase::Stable, true);
     }
 
-    /// How far the group is.
+    /// Returns the group's state.
     pub(crate) fn phase(&self) -> Phase {
         self.phase
     }
 
-    /// Counts how often partitions were shared out.
+    /// Returns the generation ID, which each rebalance increments.
     pub(crate) fn generation(&self) -> i32 {
         self.generation
     }
 
-    /// What its members speak of: `consumer`, `connect`, …
+    /// Returns the group's protocol type, such as `consumer` or `connect`.
     pub(crate) fn protocol_type(&self) -> &str {
         &self.protocol_type
     }
 
-    /// How partitions are shared out; empty before the first generation.
+    /// Returns the name of the selected assignment protocol, which is empty before the first generation.
     pub(crate) fn protocol(&self) -> &str {
         &self.protocol
     }
 
-    /// The members, by what they are called.
+    /// Returns the members with their member IDs.
     pub(crate) fn members(&self) -> impl ExactSizeIterator<Item = (&str, &Member)> {
         self.members.iter().map(|(id, member)| (&**id, member))
     }
 
-    /// Roughly the memory that it takes.
+    /// Returns the approximate memory use of the group, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         let members = self.members.iter().map(|(id, member)| id.len() + member.bytes());
         members.chain(self.promised.keys().map(String::len)).map(|bytes| bytes + ENTRY_BYTES).sum()
     }
 
-    /// Whether nobody is here, nor was told to come.
+    /// Returns whether the group has no members and no pending members.
     pub(crate) fn is_deserted(&self) -> bool {
         self.members.is_empty() && self.promised.is_empty()
     }
 
-    /// Whether there is a way of sharing out that all know, the newcomer too.
+    /// Returns whether the joining member has the group's protocol type and a protocol that all other members support.
     fn understands(&self, joining: &Joining) -> bool {
         let is_itself = |id: &str, member: &Member| {
             id == joining.member || (member.instance.is_some() && member.instance == joining.instance)
@@ -457,7 +461,7 @@ impl Classic {
         !joining.protocol_type.is_empty() && is_of_their_kind && joining.protocols.iter().any(is_known_to_all)
     }
 
-    /// The member of that name.
+    /// Returns the member with this ID, after checking that `instance` belongs to it.
     fn check(&self, member: &str, instance: Option<&str>) -> Result<&Member, Refusal> {
         if let Some(holder) = instance.and_then(|name| self.names.get(name))
             && holder != member
@@ -465,7 +469,7 @@ impl Classic {
             return Err(Refusal::FencedInstance);
         }
         let found = self.members.get(member).ok_or(Refusal::UnknownMember)?;
-        // A static name that nobody has is nobody's.
+        // The `group.instance.id` is not registered.
         if instance.is_some() && found.instance.as_deref() != instance {
             return Err(Refusal::UnknownMember);
         }
@@ -474,7 +478,7 @@ impl Classic {
 
     fn check_generation(&self, caller: Caller<'_>) -> Result<(), Refusal> {
         let member = self.check(caller.member, caller.instance)?;
-        // One that has never been in a generation has none to speak of.
+        // A new member has no valid generation yet.
         let is_current = caller.generation == self.generation && !member.is_new;
         if is_current { Ok(()) } else { Err(Refusal::IllegalGeneration) }
     }
@@ -514,17 +518,17 @@ impl Classic {
         ticket
     }
 
-    /// Somebody came back under a static name, or another took it: the old holder's place and share are the new one's.
-    /// The others need not hear of it, unless it wants something else.
+    /// Replaces static member `old` with a new client, which inherits its assignment. A stable group rebalances only if
+    /// the subscription or the selected protocol changes.
     fn replace(&mut self, now: Duration, old: &str, joining: Joining) -> Ticket {
         let (id, number) = (joining.fresh.clone(), self.next_number());
-        let mut member = self.members.remove(old).expect("a static name has a holder");
+        let mut member = self.members.remove(old).expect("every instance ID maps to a member");
         let wants_the_same = member.topics == joining.topics;
         member.syncing = None;
         member.joining = None;
         member.update(now, joining);
         let ticket = Ticket { member: id.clone(), instance: member.instance.clone(), number, generation: 0 };
-        let name = member.instance.clone().expect("it was found by its static name");
+        let name = member.instance.clone().expect("the member was found by its instance ID");
         self.names.insert(name, id.clone());
         if self.leader.as_deref() == Some(old) {
             self.leader = Some(id.clone());
@@ -536,17 +540,18 @@ impl Classic {
         ticket
     }
 
-    /// A member joins anew. One that only missed the answer gets it again.
+    /// Handles a JoinGroup request of an existing member. A member that only missed the response gets it again, without
+    /// a rebalance.
     fn join_anew(&mut self, now: Duration, joining: Joining) -> Ticket {
         let (id, number) = (joining.member.clone(), self.next_number());
         let is_leader = self.leader.as_deref() == Some(&*id);
-        let member = self.members.get_mut(&id).expect("it was just checked");
+        let member = self.members.get_mut(&id).expect("the member was just checked");
         let says_the_same = member.protocols == joining.protocols;
         member.update(now, joining);
         let ticket = Ticket { member: id.clone(), instance: member.instance.clone(), number, generation: 0 };
         let has_its_answer = match self.phase {
             Phase::CompletingRebalance => says_the_same,
-            // The leader joins anew when it has seen that there is something to be shared out anew.
+            // A leader rejoins to request a new assignment.
             Phase::Stable => says_the_same && !is_leader,
             Phase::Empty | Phase::PreparingRebalance => false,
         };
@@ -558,7 +563,7 @@ impl Classic {
 
     fn wait_to_join(&mut self, now: Duration, id: &str, number: u64) {
         self.rebalance(now);
-        self.members.get_mut(id).expect("the caller has put it there").joining = Some(number);
+        self.members.get_mut(id).expect("the caller inserted the member").joining = Some(number);
     }
 
     fn remove(&mut self, id: &String) {
@@ -572,7 +577,7 @@ impl Classic {
         }
     }
 
-    /// Makes the next generation, if all have joined or the time for that is up.
+    /// Starts the next generation if all members have joined or the rebalance timeout has expired.
     fn advance(&mut self, now: Duration) {
         if let Some(delay) = &mut self.initial_delay {
             if !delay.is_over(now) && !self.members.is_empty() {
@@ -584,7 +589,7 @@ impl Classic {
         if self.phase != Phase::PreparingRebalance || !(all_joined || now >= self.step_ends) {
             return;
         }
-        // The place of a static member is kept until its session ends.
+        // A static member stays in the group until its session expires.
         let missing = self.members.iter().filter(|(_, member)| member.joining.is_none() && member.instance.is_none());
         let missing: Vec<String> = missing.map(|(id, _)| id.clone()).collect();
         missing.iter().for_each(|id| self.remove(id));
@@ -599,7 +604,7 @@ impl Classic {
             return;
         }
         let Some(joined) = self.members.iter().find(|(_, member)| member.joining.is_some()) else {
-            // All that is left are static members that are away. They may still come.
+            // Only static members remain, and none has rejoined. Keep waiting for them.
             self.step_ends = now.saturating_add(self.rebalance_timeout());
             return;
         };
@@ -623,8 +628,8 @@ impl Classic {
         }
     }
 
-    /// Each member votes for the first on its list that all know. Where two have as many votes, the list of the first
-    /// member decides.
+    /// Selects the group's protocol. Each member votes for its most preferred protocol that all members support. The
+    /// first member's preference breaks ties.
     fn vote(&self) -> String {
         let is_known_to_all = |name: &&str| self.members.values().all(|member| member.knows(name));
         let first = self.members.values().next().into_iter().flat_map(Member::names);
@@ -636,7 +641,7 @@ impl Classic {
         winner.map(|(name, _)| (*name).to_owned()).unwrap_or_default()
     }
 
-    /// What a member hears when all have joined.
+    /// Builds the JoinGroup response for member `id`.
     fn describe_to(&self, id: &str) -> Joined {
         let is_leader = self.leader.as_deref() == Some(id);
         let members = self.members.iter().filter(|_| is_leader);
@@ -656,7 +661,7 @@ impl Classic {
         }
     }
 
-    /// That of the slowest member.
+    /// Returns the longest rebalance timeout of any member.
     fn rebalance_timeout(&self) -> Duration {
         self.members.values().map(|member| member.rebalance_timeout).max().unwrap_or_default()
     }
@@ -667,7 +672,7 @@ impl Classic {
     }
 }
 
-/// Who speaks, and of which generation.
+/// The member ID, instance ID and generation that a request presents.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Caller<'a> {
     pub(crate) member: &'a str,
@@ -676,7 +681,7 @@ pub(crate) struct Caller<'a> {
 }
 
 impl Member {
-    /// What it says to the leader, if partitions are shared out like that.
+    /// Returns the member's subscription metadata for `protocol`, or an empty slice if the member does not support it.
     pub(crate) fn metadata(&self, protocol: &str) -> &[u8] {
         self.protocols.iter().find(|(name, _)| name == protocol).map_or(&[], |(_, metadata)| metadata)
     }
@@ -702,7 +707,7 @@ impl Member {
         self.topics = joining.topics;
         self.session_timeout = joining.session_timeout;
         self.rebalance_timeout = joining.rebalance_timeout;
-        // Before its first generation it can give no sign of life: it waits.
+        // A new member cannot send heartbeats while it waits for its first generation.
         let patience = if self.is_new { NEW_MEMBER_PATIENCE } else { self.session_timeout };
         self.alive_until = now.saturating_add(patience);
     }
