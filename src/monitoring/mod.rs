@@ -71,6 +71,7 @@ pub enum Unready {
     /// A topic is being opened, which can include crash recovery. Calls that open another topic wait until it finishes.
     Opening(TopicName),
     /// The partition has failed: it rejects writes because a write or fsync returned an error.
+    #[doc(alias = "PartitionFailed")]
     Fenced(TopicPartition),
     /// A request for disk space was rejected, and there is still not enough free space or disk budget for it.
     DiskFull {

@@ -1,16 +1,16 @@
-//! How long a job rests before it is delivered again.
+//! Retry backoff: the delay before a job is redelivered.
 
 use std::time::Duration;
 
-/// A hundred years: far from where sums of times end.
+/// Cap on any delay: 100 years, so that adding a delay to a time cannot overflow.
 const LONGEST: Duration = Duration::from_secs(100 * 365 * 86_400);
 
-/// The delay before a job's next delivery, by how often it was delivered.
+/// The delay before a job is redelivered, as a function of its delivery count.
 ///
 /// ```
 /// use headwater::Backoff;
 /// use std::time::Duration;
-/// let backoff = Backoff::exponential(Duration::from_secs(1), Duration::from_secs(60)); // 1, 2, 4 … 60 s, less a fifth at most
+/// let backoff = Backoff::exponential(Duration::from_secs(1), Duration::from_secs(60)); // 1, 2, 4 … 60 s, minus up to 20%
 /// assert_eq!(backoff.jitter(0), Backoff::exponential(Duration::from_secs(1), Duration::from_secs(60)).jitter(0));
 /// assert_ne!(backoff, Backoff::fixed(Duration::from_secs(1)));
 /// ```
@@ -22,35 +22,37 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// `first` before the second delivery, twice as long before each further one, never longer than `max`; less a
-    /// random part of up to 20 %, so that jobs which failed together do not come back together.
+    /// Creates a backoff that waits `first` before the second delivery, and doubles the delay for each further
+    /// delivery, up to `max`. Each delay is shortened by a random jitter of up to 20%, so that jobs that failed
+    /// together are not retried together.
     pub const fn exponential(first: Duration, max: Duration) -> Self {
         Self { first, max, jitter_percent: 20 }
     }
 
-    /// Always the same.
+    /// Creates a backoff that always waits `delay`, without jitter.
     pub const fn fixed(delay: Duration) -> Self {
         Self { first: delay, max: delay, jitter_percent: 0 }
     }
 
-    /// The random part that a delay is shortened by, in percent of it at most. More than 100 counts as 100.
+    /// Sets the jitter: the maximum percentage by which each delay is randomly shortened. Values above 100 count as
+    /// 100.
     pub const fn jitter(self, percent: u8) -> Self {
         Self { jitter_percent: if percent > 100 { 100 } else { percent }, ..self }
     }
 
-    /// The delay behind a job's delivery with this number, from 1.
+    /// Returns the delay after delivery number `delivery`, counted from 1. `random` selects the jitter.
     pub(crate) fn delay(&self, delivery: u32, random: u64) -> Duration {
         let doublings = delivery.saturating_sub(1).min(63);
         let factor = 1_u32.checked_shl(doublings).unwrap_or(u32::MAX);
         let whole = self.first.saturating_mul(factor).min(self.max).min(LONGEST);
         let shortest = whole.mul_f64(f64::from(100 - self.jitter_percent) / 100.0);
-        // The lowest 53 bits of it are what an f64 can say.
+        // Use the top 53 bits, which is the precision of an f64.
         let part = (random >> 11) as f64 / (1_u64 << 53) as f64;
         shortest + (whole - shortest).mul_f64(part)
     }
 }
 
-/// From 1 s to 5 min.
+/// Exponential backoff from 1 second to 5 minutes.
 impl Default for Backoff {
     fn default() -> Self {
         Self::exponential(Duration::from_secs(1), Duration::from_secs(300))
@@ -62,11 +64,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delays_double_up_to_the_longest_and_jitter_only_shortens_them() {
+    fn delay_doubles_up_to_max_and_jitter_only_shortens() {
         let second = Duration::from_secs(1);
         let plain = Backoff::exponential(second, 60 * second).jitter(0);
         for (delivery, seconds) in [(0, 1), (1, 1), (2, 2), (3, 4), (6, 32), (7, 60), (64, 60), (u32::MAX, 60)] {
-            assert_eq!(plain.delay(delivery, u64::MAX), seconds * second, "behind delivery {delivery}");
+            assert_eq!(plain.delay(delivery, u64::MAX), seconds * second, "after delivery {delivery}");
         }
         let jittered = plain.jitter(50);
         assert_eq!(jittered.delay(3, 0), 2 * second);

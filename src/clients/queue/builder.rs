@@ -1,4 +1,4 @@
-//! Setting a queue up, and finding the one that is open already.
+//! The queue builder, and the registry of a broker's open queues.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -23,12 +23,12 @@ use crate::common::error::{Error, Result};
 use crate::common::types::TopicName;
 use crate::platform::sync::plain::Mutex;
 
-/// The most jobs of a partition that may be tracked at a time.
+/// Upper limit for `max_in_flight`.
 const IN_FLIGHT_MAX: usize = 1_000_000;
-/// Deliveries of a queue that has a dead-letter topic and says nothing else.
+/// Default `max_deliveries` of a queue that has a dead-letter topic.
 const DELIVERIES_DEFAULT: u32 = 5;
 
-/// Sets up a queue.
+/// Builder for a [`Queue`](crate::Queue).
 ///
 /// ```
 /// use headwater::{Backoff, Broker};
@@ -46,7 +46,7 @@ const DELIVERIES_DEFAULT: u32 = 5;
 ///     .build()?;
 /// assert_eq!(mailers.name(), "mailers");
 ///
-/// let refusal = broker.queue("mailers").topic("orders").build().unwrap_err(); // it is open, and run otherwise
+/// let refusal = broker.queue("mailers").topic("orders").build().unwrap_err(); // already open with other settings
 /// assert_eq!(refusal.kind(), "inconsistent_group");
 /// # Ok(())
 /// # }
@@ -65,12 +65,14 @@ pub struct QueueBuilder {
     max_in_flight: usize,
 }
 
-/// The queues of a broker that are open, and what is known of all.
+/// Registry of a broker's open queues and their shared state store.
 #[derive(Default)]
 pub(crate) struct Directory {
-    /// Guards both. Topics and the journal are opened under it: one queue is opened once.
+    /// The open queues and the state store. Topics and the changelog are opened under this lock, so each queue opens
+    /// only once.
     opened: Mutex<Opened>,
-    /// Of queues that are open, and some that were, for those who look and do not wait. Guards only itself.
+    /// Metric handles of the open queues, and of some closed ones. A separate leaf lock, so that reading metrics never
+    /// waits for a queue to open.
     gauges: Mutex<BTreeMap<String, Gauge>>,
 }
 
@@ -81,7 +83,8 @@ struct Opened {
 }
 
 impl Directory {
-    /// What is known of all queues, opened by whoever asks first; in a cluster what is known of this one.
+    /// Returns the state store for `queue`, opening it on first use. A standalone broker has one store for all queues;
+    /// a cluster has one per queue.
     ///
     /// # Errors
     /// As [`Table::open`].
@@ -95,16 +98,17 @@ impl Directory {
     }
 }
 
-/// How the queues stand that are open, by name.
+/// Returns the metrics of all open queues, sorted by name.
 pub(crate) fn metrics(broker: &Broker) -> Vec<(String, QueueMetrics)> {
     let gauges = broker.extension(Directory::default).gauges.lock().clone();
     gauges.into_iter().filter_map(|(name, gauge)| Some((name, gauge.read()?))).collect()
 }
 
-/// What is known of a queue, among others perhaps, if there ever was one: nothing is made for the asking.
+/// Returns the state store that would hold `queue`, or `None` if its changelog does not exist. Never creates the
+/// changelog.
 ///
 /// # Errors
-/// Why it cannot be read.
+/// Any error from reading the changelog.
 pub(crate) fn table_if_any(broker: &Broker, queue: &str) -> Result<Option<Arc<Table>>> {
     if !Table::exists(broker.registry(), queue) {
         return Ok(None);
@@ -129,65 +133,67 @@ impl QueueBuilder {
         }
     }
 
-    /// The topic whose records are the jobs. It must exist. More than one may be given; they take turns.
-    /// Records of a transaction become jobs when it commits, and never if it aborts.
+    /// Adds a topic whose records are the queue's jobs. The topic must exist. With several topics, their partitions are
+    /// read round-robin. Transactional records become jobs when the transaction commits, and never if it aborts.
     ///
-    /// A queue that is new begins at the first record there is. One whose name a consumer group had, or whose group was
-    /// [reset](crate::GroupHandle::reset), begins where that has committed, and whatever was acked beyond is forgotten.
-    /// Partitions that a topic is given later are read when the queue is opened anew.
+    /// A new queue starts at the earliest record. If a consumer group has used the queue's name, or the group was
+    /// [reset](crate::GroupHandle::reset), the queue starts at the group's committed offsets and forgets any later
+    /// acks. Partitions added to a topic later are read after the queue is reopened.
     pub fn topic(mut self, name: &str) -> Self {
         self.topics.push(name.into());
         self
     }
 
-    /// Where the jobs go that are rejected or have used up their deliveries, each with headers that say where it came
-    /// from and why: `headwater.dead.queue`, `.topic`, `.partition`, `.offset`, `.timestamp`, `.deliveries` and
-    /// `.reason`. The topic is made, with one partition, if it is not there, or not any more.
+    /// Sets the dead-letter topic, which receives the jobs that are rejected or reach `max_deliveries`. Headers give
+    /// each job's origin and the reason: `headwater.dead.queue`, `.topic`, `.partition`, `.offset`, `.timestamp`,
+    /// `.deliveries` and `.reason`. The topic is created with one partition if it does not exist or is deleted later.
     pub fn dead_letter(mut self, topic: &str) -> Self {
         self.dead_letter = Some(topic.into());
         self
     }
 
-    /// How often a job is delivered before it becomes a dead letter. At least 1; default 5 with a
-    /// [`dead_letter`](Self::dead_letter) topic, which it needs, and without end otherwise.
+    /// Sets how many times a job is delivered before it is dead-lettered. Must be at least 1, and requires a
+    /// [`dead_letter`](Self::dead_letter) topic. Default: 5 with a dead-letter topic, otherwise unlimited.
     ///
-    /// A delivery counts when it is made: a job that ends the process each time is found out, too.
+    /// A delivery is counted before the worker receives the job, so a job that crashes the process also reaches the
+    /// limit.
     pub fn max_deliveries(mut self, deliveries: u32) -> Self {
         self.max_deliveries = Some(deliveries);
         self
     }
 
-    /// How long a worker has a job, unless it [extends](crate::Delivery::extend) that, before another is given it. At
-    /// least 1 ms; default 30 s.
+    /// Sets how long a worker may hold a job before it is redelivered, unless the worker
+    /// [extends](crate::Delivery::extend) the time. Must be at least 1 ms. Default: 30 s.
     pub fn visibility_timeout(mut self, timeout: Duration) -> Self {
         self.visibility_timeout = timeout;
         self
     }
 
-    /// How long a job rests that was given back without saying, or dropped. Default: 1 s, doubled each time, 5 min at
-    /// most, less up to 20 % at random.
+    /// Sets the delay before redelivering a job that was dropped, or retried without an explicit delay. Default:
+    /// exponential from 1 s to 5 min, with up to 20% jitter.
     pub fn backoff(mut self, backoff: Backoff) -> Self {
         self.backoff = backoff;
         self
     }
 
-    /// When an ack counts as done. Default: [`Acks::Synced`]. With [`Acks::Appended`] a power cut may take acks back,
-    /// and their jobs are delivered again. [`Acks::Replicated`] is refused without a cluster: [`Error::NoCluster`].
+    /// Sets how durable an ack must be before the call returns. Default: [`Acks::Synced`]. With [`Acks::Appended`], a
+    /// power failure can lose acks, and those jobs are redelivered. [`Acks::Replicated`] fails with
+    /// [`Error::NoCluster`] outside a cluster.
     pub fn ack_acks(mut self, acks: Acks) -> Self {
         self.ack_acks = acks;
         self
     }
 
-    /// How many jobs of a partition may be in workers' hands, delayed, or read ahead, at a time: so memory and the
-    /// journal are bounded. Where so many are not done with, nothing more is read of that partition until one is, and
-    /// [`take`](crate::Queue::take) waits; done ones do not count, however old the oldest is that is not. 1 to
-    /// 1,000,000; default 10,000.
+    /// Sets the maximum number of unfinished jobs per partition: jobs that are held by workers, delayed or prefetched.
+    /// This bounds memory use and the size of the queue's stored state. At the limit the queue stops reading the
+    /// partition until a job finishes, and [`take`](crate::Queue::take) waits. Finished jobs never count, even if an
+    /// older job is unfinished. Range: 1 to 1,000,000. Default: 10,000.
     pub fn max_in_flight(mut self, jobs: usize) -> Self {
         self.max_in_flight = jobs;
         self
     }
 
-    /// The queue if it is open in this broker, and opens it otherwise.
+    /// Returns the queue if it is already open in this broker, and otherwise opens it.
     pub(crate) fn find_or_open(self) -> Result<Arc<Shared>> {
         let settings = self.settings()?;
         self.broker.registry().home().check_acks(self.ack_acks)?;
@@ -208,37 +214,37 @@ impl QueueBuilder {
         Ok(queue)
     }
 
-    /// Who asks for it.
+    /// Returns the caller whose permissions apply to the queue.
     pub(crate) fn caller(&self) -> &Caller {
         self.broker.caller()
     }
 
-    /// What whoever takes its jobs must be permitted.
+    /// Returns the permissions that a worker of this queue needs.
     pub(crate) fn wants(&self) -> impl Iterator<Item = (Operation, Resource<'_>)> {
         let topics = self.topics.iter().map(|name| (Operation::Read, Resource::topic(name.as_str())));
         let dead = self.dead_letter.iter().map(|name| (Operation::Write, Resource::topic(name.as_str())));
         topics.chain(dead).chain([(Operation::Read, Resource::group(self.name.as_str()))])
     }
 
-    /// Checks every limit.
+    /// Validates the builder's values and returns them as settings.
     fn settings(&self) -> Result<Settings> {
         let refuse = |setting, value: &dyn std::fmt::Debug, limit: &str| {
             Err(Error::InvalidConfig { setting, value: format!("{value:?}"), limit: limit.into() })
         };
         if self.topics.is_empty() {
-            return refuse("number of topics", &0, "a queue has the records of at least 1 as its jobs");
+            return refuse("number of topics", &0, "a queue needs at least 1 topic; call `topic`");
         }
         if self.max_deliveries == Some(0) {
-            return refuse("max_deliveries", &0, "at least 1 is allowed");
+            return refuse("max_deliveries", &0, "must be at least 1");
         }
         if let (Some(deliveries), None) = (self.max_deliveries, &self.dead_letter) {
-            return refuse("max_deliveries", &deliveries, "jobs that have used them up need a `dead_letter` topic");
+            return refuse("max_deliveries", &deliveries, "a delivery limit needs a `dead_letter` topic; set one");
         }
         if self.visibility_timeout < Duration::from_millis(1) {
-            return refuse("visibility_timeout", &self.visibility_timeout, "at least 1 ms is allowed");
+            return refuse("visibility_timeout", &self.visibility_timeout, "must be at least 1 ms");
         }
         if !(1..=IN_FLIGHT_MAX).contains(&self.max_in_flight) {
-            return refuse("max_in_flight", &self.max_in_flight, &format!("1 to {IN_FLIGHT_MAX} are allowed"));
+            return refuse("max_in_flight", &self.max_in_flight, &format!("must be from 1 to {IN_FLIGHT_MAX}"));
         }
         let mut topics =
             self.topics.iter().map(|name| TopicName::new_for_users(name)).collect::<Result<Vec<_>, _>>()?;
@@ -246,7 +252,7 @@ impl QueueBuilder {
         topics.dedup();
         let dead_letter = self.dead_letter.as_deref().map(TopicName::new_for_users).transpose()?;
         if let Some(topic) = dead_letter.as_ref().filter(|topic| topics.contains(topic)) {
-            return refuse("dead_letter", topic, "a topic of which the queue does not take its jobs is allowed");
+            return refuse("dead_letter", topic, "must not be one of the queue's source topics");
         }
         Ok(Settings {
             topics,
@@ -263,7 +269,7 @@ impl QueueBuilder {
         if open == wanted {
             return Ok(());
         }
-        let reason = format!("it is open as a queue with {open:?}, not {wanted:?}; use a clone of its handle");
+        let reason = format!("the queue is already open with {open:?}, not {wanted:?}; clone the existing handle");
         Err(Error::InconsistentGroup { group: self.name.clone(), reason })
     }
 
@@ -272,7 +278,7 @@ impl QueueBuilder {
         registry.home().check_keeps()?;
         let open = |name: &TopicName| registry.topic(name, Want::Open, &TopicConfig::default());
         let sources = settings.topics.iter().map(open).collect::<Result<Vec<Topic>>>()?;
-        // First the right to read, then what another node may be at.
+        // Reserve the group before opening the state store, which another node may still be writing.
         let membership = self.broker.all_groups().take(&self.name)?;
         let table = Directory::table(opened, &self.broker, &self.name)?;
         let committed = membership.committed();
@@ -310,7 +316,8 @@ impl QueueBuilder {
             }
         }
         if !taken_over.is_empty() {
-            // First what begins anew, then that it has: or else it would begin anew once more, over what is done by then.
+            // Persist the reset before marking the commits as the queue's own. In the other order, a crash would
+            // restore the old state.
             table.journal().sync_to(table.journal().end())?;
             membership.note_durably(&taken_over, BY_QUEUE)?;
         }

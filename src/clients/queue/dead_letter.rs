@@ -1,4 +1,4 @@
-//! Dead letters: copies of the jobs that were given up, with what is known of them, and the way back.
+//! The dead-letter topic of a queue: writing failed jobs to it, and redriving them to their source topics.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::common::record::{Header, Record, RecordView};
 use crate::common::types::{PartitionId, TopicName, TopicPartition};
 use crate::platform::sync::plain::Mutex;
 
-/// Which queue gave it up.
+/// Header with the name of the queue that dead-lettered the job.
 const QUEUE: &str = "headwater.dead.queue";
 const TOPIC: &str = "headwater.dead.topic";
 const PARTITION: &str = "headwater.dead.partition";
@@ -23,38 +23,38 @@ const OFFSET: &str = "headwater.dead.offset";
 const TIMESTAMP: &str = "headwater.dead.timestamp";
 const DELIVERIES: &str = "headwater.dead.deliveries";
 const REASON: &str = "headwater.dead.reason";
-/// What all of them begin with.
+/// Common prefix of all dead-letter headers.
 const PREFIX: &str = "headwater.dead.";
 
-/// Dead letters that go back in one append.
+/// Maximum number of dead letters that a redrive sends in one append.
 const BACK_AT_ONCE: usize = 256;
 
-/// What a dead letter's headers may add to a record, in bytes.
+/// Size allowance for the headers that a dead letter adds to a record, in bytes.
 const LETTER_HEADERS: u32 = 2 << 10;
 
-/// A queue's dead letters.
+/// Writes and redrives the dead letters of one queue.
 pub(crate) struct DeadLetters {
     registry: Arc<Registry>,
     name: TopicName,
     queue: String,
-    /// The topics that jobs come from, and letters go back to.
+    /// The queue's source topics, to which a redrive sends the dead letters.
     sources: Vec<Topic>,
     table: Arc<Table>,
-    /// Guards only itself, also while the topic is opened.
+    /// The open dead-letter topic. The lock is also held while the topic is reopened.
     opened: Mutex<Arc<Opened>>,
-    /// One at a time sends them back. The journal's table and the pens are taken while it is held.
+    /// Serializes redrives. The state store's lock and the append locks are taken while it is held.
     redriving: Mutex<()>,
 }
 
-/// Their topic as it is now.
+/// The open dead-letter topic and its producer. Replaced if the topic is deleted.
 struct Opened {
     topic: Topic,
     producer: Producer,
-    /// By partition: how far they were sent back.
+    /// For each partition, the state store row that records how far it has been redriven.
     redriven: Vec<RowId>,
 }
 
-/// A job that is given up.
+/// A failed job to be written to the dead-letter topic.
 pub(crate) struct Letter<'a> {
     pub(crate) from: &'a TopicPartition,
     pub(crate) record: &'a Located,
@@ -63,10 +63,11 @@ pub(crate) struct Letter<'a> {
 }
 
 impl DeadLetters {
-    /// Opens their topic, or makes it.
+    /// Opens the dead-letter topic, creating it if needed.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] if it takes less than the sources do; why it cannot be opened.
+    /// [`Error::InvalidConfig`] if its `max.message.bytes` is below that of a source topic. Any error from opening the
+    /// topic.
     pub(crate) fn open(
         registry: &Arc<Registry>,
         name: TopicName,
@@ -79,7 +80,7 @@ impl DeadLetters {
         Ok(Self { registry, name, queue, sources, table, opened, redriving })
     }
 
-    /// The topic, and the one that takes its place if it was deleted: else its jobs would wait for ever.
+    /// Returns the dead-letter topic. Recreates it if it was deleted, because failed jobs would otherwise wait forever.
     fn opened(&self) -> Result<Arc<Opened>> {
         let mut opened = self.opened.lock();
         if matches!(opened.topic.check_open(), Err(Error::TopicDeleted { .. })) {
@@ -88,8 +89,8 @@ impl DeadLetters {
         Ok(Arc::clone(&opened))
     }
 
-    /// Copies a job into the topic, and waits until the copy is on the disk. It has the time of now, so that it is kept
-    /// for as long as the topic keeps anything.
+    /// Copies a job to the dead-letter topic and waits until the copy is on disk. The copy gets the current time as its
+    /// timestamp, so it is kept for the topic's full retention period.
     pub(crate) fn send(&self, letter: &Letter<'_>) -> Result<()> {
         let Letter { from, record, deliveries, reason } = letter;
         let opened = self.opened()?;
@@ -110,9 +111,9 @@ impl DeadLetters {
         Ok(())
     }
 
-    /// Sends this queue's letters back to where they came from, oldest first, `max` at most; how many that were.
+    /// Sends up to `max` of this queue's dead letters back to their source topics, oldest first, and returns the count.
     ///
-    /// First they are on the disk there, then it is noted that they were sent back: a crash in between sends them
+    /// The records are synced in the source topic before the progress is persisted. A crash in between sends them
     /// again.
     pub(crate) fn redrive(&self, max: u64) -> Result<u64> {
         let _one_at_a_time = self.redriving.lock();
@@ -120,7 +121,7 @@ impl DeadLetters {
         let mut sent = 0;
         for (partition, row) in (0..).zip(&opened.redriven) {
             let partition = opened.topic.partition(partition)?;
-            // Letters that a power cut can take back are not letters yet.
+            // Sync first: only durable dead letters may be redriven.
             partition.log().sync_to(partition.log().end())?;
             let mut reader = Reader::new(self.registry.home(), Arc::clone(partition), table.saved(*row).base());
             while sent < max {
@@ -141,7 +142,7 @@ impl DeadLetters {
 }
 
 impl Opened {
-    /// Opens the topic, or makes one that takes whatever the sources take and the headers with it.
+    /// Opens the dead-letter topic, or creates it with room for the largest source record plus the dead-letter headers.
     fn new(registry: &Registry, name: &TopicName, queue: &str, sources: &[Topic], table: &Table) -> Result<Self> {
         let largest = sources.iter().map(|source| source.config().max_message_bytes).max().unwrap_or(0);
         let mut segment_bytes = sources.iter().map(|source| source.config().segment_bytes).max().unwrap_or(0);
@@ -155,7 +156,7 @@ impl Opened {
         let takes = topic.config().max_message_bytes;
         if takes < largest {
             let limit =
-                format!("it takes records of {takes} bytes and the queue has some of {largest}; raise its limit");
+                format!("its max.message.bytes is {takes}, but a source topic allows {largest}; raise the limit");
             return Err(Error::InvalidConfig { setting: "dead_letter", value: name.to_string(), limit });
         }
         let producer = topic.producer_builder().acks(Acks::Synced).build()?;
@@ -169,7 +170,7 @@ fn is_from(letter: &RecordView<'_>, queue: &str) -> bool {
     header(letter, QUEUE) == Some(queue)
 }
 
-/// Sends letters to the topics they came from, or to the first where that is none of the queue's any more.
+/// Sends each dead letter to its source topic, or to the queue's first topic if the queue no longer reads that source.
 fn send_back(sources: &[Topic], letters: &[RecordView<'_>]) -> Result<u64> {
     let source_of = |letter: &RecordView<'_>| {
         let name = header(letter, TOPIC).unwrap_or_default();
@@ -194,7 +195,7 @@ fn send_back(sources: &[Topic], letters: &[RecordView<'_>]) -> Result<u64> {
     Ok(letters.len() as u64)
 }
 
-/// A letter's own header of that name: the last one, since a letter may be a copy of a letter.
+/// Returns the last header called `name`. A job that was dead-lettered twice has several, and the last is the newest.
 fn header<'a>(letter: &RecordView<'a>, name: &str) -> Option<&'a str> {
     let value = letter.headers().filter(|header| header.name == name).last()?.value?;
     std::str::from_utf8(value).ok()

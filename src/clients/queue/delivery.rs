@@ -1,4 +1,4 @@
-//! A job in a worker's hands: the record, and the ways to answer it.
+//! A job that a worker holds: its record, and the methods to ack, retry or reject it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,13 +10,13 @@ use crate::common::error::Result;
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, PartitionId, TopicName};
 
-/// A job: a record that is one worker's for a while.
+/// A job from a [`Queue`](crate::Queue): a record that one worker holds until the visibility timeout.
 ///
-/// Answer it with [`ack`](Self::ack), [`retry`](Self::retry), [`retry_after`](Self::retry_after) or
-/// [`reject`](Self::reject). One that is dropped, also by a panic, comes back by the queue's backoff; one that is kept
-/// beyond the visibility timeout is given to another, and its answer is refused with
-/// [`Error::DeliveryExpired`](crate::Error::DeliveryExpired). It may go to another thread, and outlive its
-/// [`Queue`](crate::Queue).
+/// Finish it with [`ack`](Self::ack), [`retry`](Self::retry), [`retry_after`](Self::retry_after) or
+/// [`reject`](Self::reject). If it is dropped, including by a panic, the job is redelivered after the queue's backoff.
+/// If it is held past the visibility timeout, the job is redelivered and those methods fail with
+/// [`Error::DeliveryExpired`](crate::Error::DeliveryExpired). A delivery can move to another thread and can outlive its
+/// `Queue`.
 ///
 /// ```
 /// use headwater::{Broker, Record};
@@ -26,18 +26,18 @@ use crate::common::types::{Offset, PartitionId, TopicName};
 /// # let orders = broker.topic("orders").open_or_create()?;
 /// # orders.producer()?.send(Record::new(b"paid 19.90").key(b"customer-9"))?;
 /// let mailers = broker.queue("mailers").topic("orders").build()?;
-/// let job = mailers.take(Duration::ZERO)?.expect("one is there");
-/// assert_eq!((job.record().value(), job.deliveries()), (&b"paid 19.90"[..], 1));
+/// let job = mailers.take(Duration::ZERO)?.expect("a job is ready");
+/// assert_eq!((job.record().value(), job.delivery_count()), (&b"paid 19.90"[..], 1));
 /// job.retry_after(Duration::ZERO)?;
 ///
-/// let job = mailers.take(Duration::ZERO)?.expect("the same");
-/// assert_eq!(job.deliveries(), 2);
+/// let job = mailers.take(Duration::ZERO)?.expect("the job is redelivered");
+/// assert_eq!(job.delivery_count(), 2);
 /// job.ack()?;
 /// assert!(mailers.take(Duration::ZERO)?.is_none());
 /// # Ok(())
 /// # }
 /// ```
-#[must_use = "a job that is dropped comes back"]
+#[must_use = "a dropped job is redelivered"]
 pub struct Delivery {
     shared: Arc<Shared>,
     line: usize,
@@ -50,45 +50,45 @@ impl Delivery {
         Self { shared: Arc::clone(shared), line: job.line, taken: job.taken, is_answered: false }
     }
 
-    /// The record, borrowed from the log.
+    /// Returns the job's record, borrowed from the log.
     pub fn record(&self) -> RecordView<'_> {
         self.taken.record.view()
     }
 
-    /// The topic it lies in.
+    /// Returns the topic of the job's record.
     pub fn topic(&self) -> &TopicName {
         self.shared.lines[self.line].topic().name()
     }
 
-    /// The partition it lies in.
+    /// Returns the partition of the job's record.
     pub fn partition(&self) -> PartitionId {
         self.shared.lines[self.line].partition().name().partition
     }
 
-    /// Its place there.
+    /// Returns the offset of the job's record.
     pub fn offset(&self) -> Offset {
         self.taken.record.offset()
     }
 
-    /// How often the job was delivered, this time included: 1 the first time. After a crash it may be less than it was
-    /// by what had not reached the disk, and never more.
+    /// Returns how many times the job has been delivered, including this delivery, so the first is 1. After a crash the
+    /// count can miss deliveries that had not reached the disk, but it is never too high.
     pub fn deliveries(&self) -> u32 {
         self.taken.delivery
     }
 
-    /// The job is done, and never comes back. Waits until that is as safe as the queue's
-    /// [`ack_acks`](crate::QueueBuilder::ack_acks) say, together with others who wait.
+    /// Marks the job as finished, so that it is never redelivered. Blocks until the ack is as durable as the queue's
+    /// [`ack_durability`](crate::QueueBuilder::ack_durability) requires. Concurrent acks share one fsync.
     ///
     /// # Errors
-    /// [`Error::DeliveryExpired`](crate::Error::DeliveryExpired) if its time was up: nothing was noted.
-    /// [`Error::StorageFull`](crate::Error::StorageFull) or another if it could not be noted: the job comes back. If
-    /// only the sync failed, it may.
+    /// [`Error::DeliveryExpired`](crate::Error::DeliveryExpired) if the visibility timeout has passed; the ack is not
+    /// recorded. [`Error::StorageFull`](crate::Error::StorageFull) or another write error if the ack cannot be written;
+    /// the job is redelivered. If only the fsync fails, the job may or may not be redelivered.
     pub fn ack(mut self) -> Result<()> {
         let end = self.note_ack()?;
         self.shared.wait_for(end)
     }
 
-    /// As [`ack`](Self::ack), for tasks. Cancelling it may leave the ack noted or not.
+    /// Async version of [`ack`](Self::ack). If the future is cancelled, the ack may or may not be recorded.
     ///
     /// # Errors
     /// As [`ack`](Self::ack).
@@ -103,20 +103,22 @@ impl Delivery {
         Ok(end)
     }
 
-    /// Gives the job back, to be delivered again after the queue's [`backoff`](crate::QueueBuilder::backoff). Was this
-    /// the last of its deliveries, it becomes a dead letter, and is one when this returns.
+    /// Returns the job to the queue, for redelivery after the queue's [`backoff`](crate::QueueBuilder::backoff). If
+    /// this was the last allowed delivery, the job is written to the dead-letter topic before the call returns.
     ///
     /// # Errors
-    /// [`Error::DeliveryExpired`](crate::Error::DeliveryExpired): it was given back already. Otherwise why it could not
-    /// be noted, or copied: the job comes back by backoff, or is copied later.
+    /// [`Error::DeliveryExpired`](crate::Error::DeliveryExpired) if the job has already timed out. A write error if the
+    /// retry or the dead letter cannot be written; the job is then redelivered after the backoff, or dead-lettered
+    /// later.
     pub fn retry(mut self) -> Result<()> {
         self.shared.retry(self.place(), None)?;
         self.is_answered = true;
         Ok(())
     }
 
-    /// As [`retry`](Self::retry), after a delay of one's own choice. The delay outlives the process; over a restart it
-    /// goes by the clock on the wall, and however that was set it is never longer than it was.
+    /// Returns the job to the queue like [`retry`](Self::retry), for redelivery after `delay`. The delay survives a
+    /// restart. It is then measured by the wall clock, but a clock change never makes the remaining wait longer than
+    /// `delay`.
     ///
     /// # Errors
     /// As [`retry`](Self::retry).
@@ -126,23 +128,23 @@ impl Delivery {
         Ok(())
     }
 
-    /// The job is beyond help: it becomes a dead letter, and is one when this returns.
+    /// Rejects the job permanently. The job is written to the dead-letter topic before the call returns.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the queue has no dead-letter topic: the job comes back.
-    /// [`Error::DeliveryExpired`](crate::Error::DeliveryExpired). Otherwise why it could not be copied: the job is lost
-    /// to workers and kept until it can be, which is tried again by those who take.
+    /// [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the queue has no dead-letter topic; the job is
+    /// redelivered. [`Error::DeliveryExpired`](crate::Error::DeliveryExpired) if the job has timed out. A write error
+    /// if the dead letter cannot be written; the job is not redelivered, and later `take` calls retry the write.
     pub fn reject(mut self) -> Result<()> {
         self.shared.reject(self.place())?;
         self.is_answered = true;
         Ok(())
     }
 
-    /// Has the job be this worker's for `by` from now on, whatever was left before. Not kept over a crash, after which
-    /// there is no worker.
+    /// Resets the job's visibility timeout to `by` from now, whatever time was left. The extension is not persisted,
+    /// because no worker survives a crash.
     ///
     /// # Errors
-    /// [`Error::DeliveryExpired`](crate::Error::DeliveryExpired) if its time was up: stop working on it.
+    /// [`Error::DeliveryExpired`](crate::Error::DeliveryExpired) if the job has already timed out. Stop working on it.
     pub fn extend(&mut self, by: Duration) -> Result<()> {
         self.shared.extend(self.place(), by)
     }
@@ -151,7 +153,7 @@ impl Delivery {
         Place { line: self.line, answered: Answered { offset: self.offset(), delivery: self.taken.delivery } }
     }
 
-    /// It was answered together with others.
+    /// Marks the delivery as acked by a batch ack, so that dropping it does not retry the job.
     pub(crate) fn set_answered(&mut self) {
         self.is_answered = true;
     }

@@ -1,40 +1,40 @@
-//! Where a queue stands, when somebody asks.
+//! The metrics of a work queue.
 
 use std::time::Duration;
 
-/// Where a queue stands, over all its partitions.
+/// The metrics of a work queue, summed over all its partitions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct QueueMetrics {
-    /// Jobs that can be taken now: those that wait for a worker, and records that were not read yet. Records that were
-    /// already done with before the queue was opened count until they are read. Transaction markers, aborted records
-    /// and those from an open transaction on do not count.
+    /// Jobs that can be taken now, including records that the queue has not read yet. Records that were finished before
+    /// the queue was opened count until they are read. Transaction markers, aborted records and everything after the
+    /// start of an open transaction do not count.
     pub ready: u64,
-    /// Jobs in workers' hands.
+    /// Jobs that workers currently hold.
     pub in_flight: u64,
-    /// Jobs that come back later.
+    /// Jobs that are waiting for their retry delay to pass.
     pub delayed: u64,
-    /// Jobs that are given up and wait to be copied to the dead letters.
+    /// Failed jobs that are waiting to be written to the dead-letter topic.
     pub dead_waiting: u64,
-    /// Records that are done with, beyond the oldest that is not.
+    /// Finished jobs whose offset is after the oldest unfinished job of their partition.
     pub done_beyond_prefix: u64,
-    /// How old the oldest record is that is not done with, by its timestamp; `None` where there is none.
+    /// Age of the oldest unfinished job, by its record timestamp. `None` if all jobs are finished.
     #[cfg_attr(feature = "json", serde(serialize_with = "crate::common::metrics::seconds"))]
     pub oldest_age: Option<Duration>,
-    /// Partitions from which nothing more is read until a job is done with: `max_in_flight` is reached.
+    /// Partitions that have reached `max_in_flight`. They are not read further until a job finishes.
     pub partitions_full: usize,
     /// Deliveries made since the queue was opened.
     pub delivered: u64,
-    /// Jobs acked since then.
+    /// Jobs acked since the queue was opened.
     pub acked: u64,
-    /// Deliveries that were not answered in time since then.
+    /// Deliveries that exceeded the visibility timeout since the queue was opened.
     pub expired: u64,
-    /// Jobs that retention deleted before they were delivered, or that were skipped as corrupt: found since then, or when
-    /// the queue was opened. Each range is also an [`Alert::RecordsSkipped`](crate::Alert::RecordsSkipped).
+    /// Jobs that were never delivered because retention deleted them or they were corrupt. Counts those found while or
+    /// since the queue was opened. Each range also raises an [`Alert::RecordsSkipped`](crate::Alert::RecordsSkipped).
     pub skipped: u64,
-    /// Dead letters written since then.
+    /// Dead letters written since the queue was opened.
     pub dead_lettered: u64,
-    /// Dead letters that could not be written at once since then: their jobs wait, and it is tried again.
+    /// Failed writes to the dead-letter topic since the queue was opened. The jobs are kept and the writes are retried.
     pub dead_letters_refused: u64,
 }

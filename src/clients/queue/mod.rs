@@ -1,13 +1,15 @@
-//! A durable topic as a work queue: each record is taken, and then acked, retried or rejected, by itself.
+//! Work queues on durable topics: each record is a job that is acked, retried or rejected individually.
 //!
-//! There is no second copy of the data: a job is a record of the log, and the queue keeps which ones are done, how often
-//! the others were delivered, and until when they rest. That is noted in the journal `__queue_state` (F-21), from which
-//! it is put together when the queue is opened. The group of the queue's name has the contiguous beginning of what is
-//! done as its committed offset, for lag and for retention.
+//! The queue does not copy the records. It stores only which jobs are finished, and the delivery count and retry time
+//! of the others. This state is written to the changelog `__queue_state` (F-21) and replayed when the queue opens. The
+//! consumer group with the queue's name commits the offset of the oldest unfinished job, which lag metrics and
+//! retention use.
 //!
-//! - `saved`: what is kept of the jobs of one partition, and its bytes; `table`: that of all queues, and the journal.
-//! - `state`: what becomes of each job, without clock or disk; `reader`: from the log to jobs; `line`: both together.
-//! - `dead`: dead letters; `shared`: what the handles of a queue share; `delivery`, `builder`: what people hold.
+//! - `state_record`: the persisted state of one partition and its encoding. `state_store`: that state for all queues.
+//! - `state_machine`: the life cycle of a job, without clock or disk. `reader`: reads jobs from the log. `partition`:
+//!   combines both.
+//! - `dead_letter`: the dead-letter topic. `shared`: the state behind all handles of a queue. `delivery`, `builder`:
+//!   public types.
 
 pub(crate) mod state_record;
 pub(crate) mod state_machine;
@@ -46,18 +48,19 @@ use crate::log::until_durable::until_durable;
 use crate::platform::time::Deadline;
 use crate::ring::{Waiting, wait_any};
 
-/// A durable topic as a work queue.
+/// A work queue whose jobs are the records of durable topics.
 ///
-/// Workers [`take`](Self::take) jobs, which are the topic's records, and answer each by itself: [`ack`](Delivery::ack),
-/// [`retry`](Delivery::retry), [`reject`](Delivery::reject). A clone is another handle on the same queue; each worker
-/// takes one, or they share one. Other groups and queues read the same records undisturbed.
+/// Workers [`take`](Self::take) jobs and [`ack`](Delivery::ack), [`retry`](Delivery::retry) or
+/// [`reject`](Delivery::reject) each one individually. A clone is another handle to the same queue; workers can share a
+/// handle or have one each. Other groups and queues read the same records independently.
 ///
-/// What is acked never comes back, also after a crash; everything else does, until it is acked or, where there is a
-/// [dead-letter topic](QueueBuilder::dead_letter), has used up its deliveries: at least once. A record is on the disk
-/// before it is handed out. The oldest of a partition comes first, the partitions take turns, and a job that was
-/// delayed comes when it is due, so there is no order between jobs that workers have at the same time.
+/// Delivery is at least once. An acked job is never redelivered, even after a crash. Any other job is redelivered until
+/// it is acked or moves to the [dead-letter topic](QueueBuilder::dead_letter). A record is on disk before it is
+/// delivered. Partitions are read round-robin and oldest first, but a retried job returns when its delay ends, so jobs
+/// have no guaranteed order.
 ///
-/// No thread is behind it: what has to be done when a time is up is done by whoever takes next.
+/// Timeouts and retry delays are processed by the next `take`. A queue starts a timer thread only to dead-letter jobs
+/// whose last delivery fails while no worker calls `take`.
 ///
 /// ```
 /// use headwater::{Broker, Record};
@@ -83,26 +86,27 @@ use crate::ring::{Waiting, wait_any};
 #[derive(Clone)]
 pub struct Queue {
     shared: Arc<Shared>,
-    /// To take its jobs.
+    /// Cached authorization to take jobs.
     permit: Permit,
-    /// To send dead letters back.
+    /// The caller whose write permission is checked for a redrive.
     redriving: Caller,
 }
 
 impl Broker {
-    /// A work queue to be opened: see [`Queue`].
+    /// Returns a builder for the work queue called `name`: see [`Queue`].
     pub fn queue(&self, name: &str) -> QueueBuilder {
         QueueBuilder::new(self.clone(), name)
     }
 }
 
 impl QueueBuilder {
-    /// Opens the queue, or gives another handle on it if it is open in this broker.
+    /// Opens the queue, or returns another handle if it is already open in this broker.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] and [`Error::InvalidName`] name the limit; [`Error::UnknownTopic`];
-    /// [`Error::GroupInUse`] if a consumer reads for a group of that name; [`Error::InconsistentGroup`] if the queue is
-    /// open with other settings; [`Error::Denied`]; [`Error::Closed`]; why a topic or the journal cannot be opened.
+    /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] for an invalid setting or name; [`Error::UnknownTopic`].
+    /// - [`Error::GroupInUse`] if a consumer group with the queue's name has members.
+    /// - [`Error::InconsistentGroup`] if the queue is already open with other settings.
+    /// - [`Error::Denied`], [`Error::Closed`], and any error from opening a topic or the queue's changelog.
     pub fn build(self) -> Result<Queue> {
         let redriving = self.caller().clone();
         let permit = redriving.permit(self.wants())?;
@@ -111,26 +115,28 @@ impl QueueBuilder {
 }
 
 impl Queue {
-    /// The queue's name.
+    /// Returns the queue's name.
     pub fn name(&self) -> &str {
         self.shared.name()
     }
 
-    /// The next job, waiting for at most `timeout` if there is none; `None` when there still is none.
+    /// Takes the next job, blocking for up to `timeout` if none is ready. Returns `None` on timeout.
     ///
-    /// It waits also where as many jobs are not done with as [`max_in_flight`](QueueBuilder::max_in_flight) allows.
+    /// The call also blocks while every partition with unread jobs has reached
+    /// [`max_in_flight`](QueueBuilder::max_in_flight).
     ///
     /// # Errors
-    /// [`Error::Closed`] once the broker is closed, also while waiting. [`Error::Denied`] once the caller may not take
-    /// any more; a job in hand can still be answered. [`Error::Damaged`] and others of a read;
-    /// [`Error::StorageFull`] if a delivery cannot be noted or a dead letter not be written: told when there is nothing
-    /// else to hand out, and nothing is lost. [`Error::Fenced`], [`Error::Io`].
+    /// - [`Error::Closed`] once the broker is closed, also during the wait.
+    /// - [`Error::Denied`] once the caller loses permission. Jobs that were already taken can still be finished.
+    /// - [`Error::Damaged`] and other read errors; [`Error::Fenced`]; [`Error::Io`].
+    /// - [`Error::StorageFull`] if a delivery or a dead letter cannot be written. It is returned only when no other job
+    ///   can be delivered, and no job is lost.
     pub fn take(&self, timeout: Duration) -> Result<Option<Delivery>> {
         Ok(self.take_batch(1, timeout)?.pop())
     }
 
-    /// As many jobs as are ready, up to `max`, waiting for at most `timeout` if there is none. Each is answered by
-    /// itself; [`ack_all`](Self::ack_all) answers many with one wait for the disk. With a `max` of 0 there is none.
+    /// Takes up to `max` ready jobs, blocking for up to `timeout` if none is ready. Each job is finished individually,
+    /// or use [`ack_all`](Self::ack_all) to ack many with one fsync. Returns an empty list if `max` is 0.
     ///
     /// # Errors
     /// As [`take`](Self::take).
@@ -145,17 +151,17 @@ impl Queue {
             }
             let tick = shared.next_tick();
             let until_tick = shared.until_next_tick().map_or(Deadline::never(), Deadline::after);
-            // Somebody may give a job back that is due before those that are known now.
+            // Another worker may retry a job with an earlier deadline than `tick`.
             let is_earlier = || shared.next_tick().is_some_and(|next| tick.is_none_or(|tick| next < tick));
             let has_news = || (shared.has_work() || is_earlier()).then_some(());
             wait_any(&shared.news(), deadline.earlier(until_tick), has_news);
         }
     }
 
-    /// As [`take`](Self::take) without an end to the waiting, for tasks of any runtime.
+    /// Async version of [`take`](Self::take), without a timeout. It works with any runtime.
     ///
-    /// Cancel-safe: a job is taken only when it is returned. A job that is due later wakes the task on time, by the
-    /// thread `headwater-linger`. A dead letter is written in line.
+    /// Cancel-safe: a job is taken only when the future returns it. The thread `headwater-linger` wakes the task when a
+    /// delayed job becomes due. Pending dead letters are written synchronously within this call.
     ///
     /// # Errors
     /// As [`take`](Self::take).
@@ -174,7 +180,7 @@ impl Queue {
             let mut is_first = true;
             poll_fn(|cx| {
                 if !std::mem::take(&mut is_first) {
-                    // Whatever woke it: a look around is cheap.
+                    // Check again after any wake-up; that is cheap.
                     return Poll::Ready(());
                 }
                 appended.iter_mut().for_each(|waiting| waiting.arm(cx.waker()));
@@ -186,7 +192,7 @@ impl Queue {
         }
     }
 
-    /// Waits until what is to be read next is on the disk, so that taking it does not.
+    /// Waits asynchronously until the next records are on disk, so that `take_now` does not block on an fsync.
     async fn until_durable(&self) -> Result<()> {
         for line in self.shared.lines.iter() {
             if let Some((log, end)) = line.to_be_synced() {
@@ -196,20 +202,20 @@ impl Queue {
         Ok(())
     }
 
-    /// Acks many jobs, and waits once until all acks are as safe as the queue's
-    /// [`ack_acks`](QueueBuilder::ack_acks) say.
+    /// Acks several jobs, and blocks once until all acks are as durable as the queue's
+    /// [`ack_durability`](QueueBuilder::ack_durability) requires.
     ///
     /// # Errors
-    /// [`Error::DeliveryExpired`] for the first whose time was up, when the others are acked. Otherwise as
-    /// [`Delivery::ack`]: those that could not be noted come back. [`Error::InvalidConfig`] for jobs of another queue,
-    /// which come back, all of them.
+    /// [`Error::DeliveryExpired`] for the first job that has timed out; the other jobs are still acked. Write errors as
+    /// for [`Delivery::ack`]; jobs whose ack was not written are redelivered. [`Error::InvalidConfig`] if any job
+    /// belongs to another queue; then no job is acked.
     pub fn ack_all(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<()> {
         let (noted_to, problem) = self.note_acks(jobs)?;
         self.shared.wait_for(noted_to)?;
         problem.map_or(Ok(()), Err)
     }
 
-    /// As [`ack_all`](Self::ack_all), for tasks. Cancelling it may leave the acks noted or not.
+    /// Async version of [`ack_all`](Self::ack_all). If the future is cancelled, the acks may or may not be recorded.
     ///
     /// # Errors
     /// As [`ack_all`](Self::ack_all).
@@ -219,11 +225,12 @@ impl Queue {
         problem.map_or(Ok(()), Err)
     }
 
-    /// Notes acks in the page cache: up to where the journal says so, and what is wrong with some of them.
+    /// Appends acks to the changelog without syncing. Returns the changelog offset to sync, and the first error for an
+    /// individual job.
     fn note_acks(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<(Offset, Option<Error>)> {
         let mut jobs: Vec<Delivery> = jobs.into_iter().collect();
         if jobs.iter().any(|job| !job.is_of(&self.shared)) {
-            let limit = format!("only jobs of this handle's queue, {:?}, are allowed", self.name());
+            let limit = format!("every job must come from this queue, {:?}", self.name());
             return Err(Error::InvalidConfig { setting: "jobs", value: "another queue's".into(), limit });
         }
         let mut by_line: BTreeMap<usize, Vec<Answered>> = BTreeMap::new();
@@ -245,15 +252,15 @@ impl Queue {
         Ok((noted_to, problem))
     }
 
-    /// Sends dead letters of this queue back to the topics they came from, oldest first, `max` at most; returns how
-    /// many. There they are new records, with the time of now and without the headers of a dead letter: other groups
-    /// see them too, and their deliveries count anew.
+    /// Sends up to `max` of this queue's dead letters back to their source topics, oldest first, and returns the count.
+    /// They become new records with the current timestamp and without the dead-letter headers. Other groups see them
+    /// too, and their delivery count starts again.
     ///
-    /// Which letters were sent back is kept, and they stay in the dead-letter topic for as long as that keeps them. A
-    /// crash in the middle sends some again: none is lost.
+    /// The queue remembers which dead letters it has redriven. They stay in the dead-letter topic until its retention
+    /// deletes them. A crash during the call can send some twice, but loses none.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] for a queue without a dead-letter topic; as a read or a send.
+    /// [`Error::InvalidConfig`] if the queue has no dead-letter topic. Any error from reading or sending the records.
     pub fn redrive(&self, max: u64) -> Result<u64> {
         self.permit.check()?;
         let topics = self.shared.settings.topics.iter();
@@ -263,9 +270,9 @@ impl Queue {
         self.shared.redrive(max)
     }
 
-    /// Where the queue stands. O(jobs that are not done with).
+    /// Returns the queue's current metrics. Takes time proportional to the number of unfinished jobs.
     pub fn metrics(&self) -> QueueMetrics {
-        self.shared.gauge().read().expect("this handle has it open")
+        self.shared.gauge().read().expect("this handle keeps the queue open")
     }
 }
 

@@ -1,7 +1,7 @@
-//! One partition of a queue: its reader, its jobs, and its row in the journal.
+//! One partition of a queue: its log reader, its jobs and its row in the state store.
 //!
-//! Locks, outermost first: the reader or the order of commits, the jobs, the journal's table. Nothing waits for the disk under the jobs' lock:
-//! what is noted goes to the page cache, and who wants it on the disk waits for that without a lock.
+//! Lock order, outermost first: `reader` or `committing`, then `jobs`, then the state store. No fsync runs under the
+//! `jobs` lock: state changes go to the page cache, and callers that need durability sync afterwards without a lock.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -24,15 +24,15 @@ use crate::platform::counter::Counter;
 use crate::platform::sync::plain::{Mutex, MutexGuard};
 use crate::platform::time::Clock;
 
-/// Records that are read at a time, ahead of those who take them.
+/// Maximum number of records that one read prefetches.
 const READ_MAX: usize = 256;
-/// Done jobs after which the group's committed offset is brought up to date, if it is not sooner.
+/// Number of finished jobs after which the group's committed offset is updated, at the latest.
 const COMMIT_EVERY: u64 = 64;
 
-/// What the queue's commits say of themselves.
+/// Commit metadata that distinguishes the queue's own commits from a consumer's commit or an offset reset.
 pub(crate) const BY_QUEUE: &str = "headwater.queue";
 
-/// One partition's jobs.
+/// The jobs of one partition of a queue.
 pub(crate) struct Line {
     queue: String,
     topic: Topic,
@@ -40,9 +40,9 @@ pub(crate) struct Line {
     table: Arc<Table>,
     row: RowId,
     clock: Clock,
-    /// Jobs there may be at a time.
+    /// Maximum number of unfinished jobs (`max_in_flight`).
     window: usize,
-    /// So that commits are noted in their order. The offsets' table is taken while it is held.
+    /// Keeps commits in order. The lock of the offsets table is taken while it is held.
     committing: Mutex<()>,
     reader: Mutex<Reader>,
     jobs: Mutex<Jobs>,
@@ -51,52 +51,52 @@ pub(crate) struct Line {
 
 struct Jobs {
     state: State<Located>,
-    /// What the group has committed.
+    /// The group's committed offset, if it has one.
     committed: Option<Offset>,
 }
 
-/// What a line is made of.
+/// Parameters for opening one partition of a queue.
 pub(crate) struct LineSpec {
     pub(crate) queue: String,
     pub(crate) topic: Topic,
     pub(crate) partition: PartitionId,
     pub(crate) table: Arc<Table>,
     pub(crate) row: RowId,
-    /// What the group has committed.
+    /// The group's committed offset, if it has one.
     pub(crate) committed: Option<Offset>,
-    /// Where the group was before its offsets expired.
+    /// The group's last position, if its committed offset has expired.
     pub(crate) expired: Option<Offset>,
     pub(crate) deliveries_max: u32,
     pub(crate) window: usize,
 }
 
-/// A job in a worker's hands.
+/// A job that was delivered to a worker.
 pub(crate) struct Taken {
     pub(crate) record: Located,
-    /// How often it was delivered, this time included; tells this delivery from others.
+    /// The job's delivery count, including this delivery. It also identifies this delivery.
     pub(crate) delivery: u32,
 }
 
-/// A delivery, as the one who answers it names it.
+/// Identifies one delivery of a job within a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Answered {
     pub(crate) offset: Offset,
     pub(crate) delivery: u32,
 }
 
-/// What has come of acks.
+/// The result of acking jobs in one partition.
 pub(crate) struct Acked {
-    /// The end of the journal that says so, to be synced.
+    /// The changelog offset to sync to make the acks durable.
     pub(crate) end: Offset,
-    /// Those whose time was up before.
+    /// The deliveries that had already timed out and were not acked.
     pub(crate) expired: Vec<Answered>,
-    /// More can be read now, and could not before.
+    /// Whether the acks brought the partition back below `max_in_flight`.
     pub(crate) has_made_room: bool,
-    /// The group's committed offset is to be [brought up to date](Line::commit).
+    /// Whether the caller should [commit](Line::commit) the group's offset.
     pub(crate) wants_commit: bool,
 }
 
-/// A job that is given up, and the caller's to copy.
+/// A failed job that the caller must write to the dead-letter topic.
 pub(crate) struct Burial {
     pub(crate) record: Located,
     pub(crate) deliveries: u32,
@@ -104,7 +104,7 @@ pub(crate) struct Burial {
 }
 
 impl Line {
-    /// Goes on from what the journal and the group know.
+    /// Opens the partition, resuming from the state store and the group's committed offset.
     pub(crate) fn open(spec: LineSpec) -> Result<Self> {
         let LineSpec { queue, topic, partition, table, row, committed, expired, deliveries_max, window } = spec;
         let partition = Arc::clone(topic.partition(partition)?);
@@ -148,11 +148,11 @@ impl Line {
         &self.partition
     }
 
-    /// Hands out the oldest jobs that are ready, reading on where there are fewer than `max`. What of the log is not on the disk is
-    /// synced first: a job that a power cut takes back is none.
+    /// Delivers up to `max` ready jobs, oldest first, and reads more from the log if too few are ready. Syncs the log
+    /// first if needed, so that a power failure cannot remove a delivered record.
     ///
     /// # Errors
-    /// As a read, a sync, and an append to the journal. No job is handed out then.
+    /// Any error from reading or syncing the log, or from appending to the changelog. No job is delivered then.
     pub(crate) fn take(&self, max: usize, visibility: Duration) -> Result<Vec<Taken>> {
         self.topic.check_open()?;
         let mut problem = None;
@@ -170,13 +170,14 @@ impl Line {
                     let (mut jobs, now) = self.ticked();
                     return self.hand_out(&mut jobs.state, max, now.saturating_add(visibility), None);
                 }
-                // First those that are there.
+                // Deliver the jobs that are already loaded before reporting the error.
                 Err(error) => problem = Some(error),
             }
         }
     }
 
-    /// Notes the deliveries before they are made: a job that ends the process each time is to be found out.
+    /// Records the deliveries in the changelog and then returns the jobs. This order also counts a job that crashes the
+    /// process.
     fn hand_out(
         &self,
         state: &mut State<Located>,
@@ -200,8 +201,8 @@ impl Line {
         Ok(taken.collect())
     }
 
-    /// Reads what comes next, unless somebody else has meanwhile and `wanted` jobs are ready. Whether it is worth looking
-    /// again.
+    /// Reads more records from the log, unless another worker has made `wanted` jobs ready in the meantime. Returns
+    /// whether the caller should check for ready jobs again.
     fn read_on(&self, wanted: usize) -> Result<bool> {
         let mut reader = self.reader.lock();
         let room = {
@@ -232,11 +233,11 @@ impl Line {
         Ok(position > before)
     }
 
-    /// Whether a [`take`](Self::take) or a burial would find something to do now.
+    /// Returns whether [`take`](Self::take) would find a job, or a dead letter is due.
     pub(crate) fn has_work(&self) -> bool {
         let is_waiting = match self.partition.log().remote() {
             Some(_) => self.reader.lock().is_waiting(),
-            // Whoever has the lock may be waiting for the disk.
+            // Do not block: the lock holder may be waiting for an fsync.
             None => self.reader.try_lock().is_some_and(|reader| reader.is_waiting()),
         };
         let jobs = self.jobs.lock();
@@ -247,17 +248,18 @@ impl Line {
         is_gone || is_due || jobs.state.has_work() || (jobs.state.len() < self.window && can_read())
     }
 
-    /// When something is to be done without anybody's doing, by the clock's uptime.
+    /// Returns the clock uptime at which the next timeout or retry delay ends.
     pub(crate) fn next_tick(&self) -> Option<Duration> {
         self.jobs.lock().state.next_tick()
     }
 
-    /// As [`State::next_dead_letter`].
+    /// Returns the earliest time at which a job may have to be dead-lettered: see [`State::next_dead_letter`].
     pub(crate) fn next_dead_letter(&self) -> Option<Duration> {
         self.jobs.lock().state.next_dead_letter()
     }
 
-    /// The log, and how far it is to be synced before a [`take`](Self::take) can read on without waiting for the disk.
+    /// Returns the log and the offset to sync so that [`take`](Self::take) does not block on an fsync, or `None` if no
+    /// sync is needed.
     pub(crate) fn to_be_synced(&self) -> Option<(&Arc<Log>, Offset)> {
         let jobs = self.jobs.lock();
         let log = self.partition.log();
@@ -269,10 +271,10 @@ impl Line {
         self.partition.log().visible_end(Default::default()).saturating_sub(jobs.state.next())
     }
 
-    /// Notes that a job, or several, are done.
+    /// Marks jobs as finished and appends that to the changelog, without syncing.
     ///
     /// # Errors
-    /// As an append to the journal: nothing was noted then.
+    /// Any error from the changelog append. No job is acked then.
     pub(crate) fn ack(&self, answers: &[Answered]) -> Result<Acked> {
         let (mut jobs, now) = self.ticked();
         let was_full = jobs.state.len() >= self.window;
@@ -297,10 +299,11 @@ impl Line {
         })
     }
 
-    /// Gives a job back, to be delivered again after `delay`. With the journal's knowing if `is_noted`.
+    /// Returns a job to the queue for redelivery after `delay`. The delay is persisted only for an explicit retry.
+    /// Returns `None` if the delivery has timed out.
     ///
     /// # Errors
-    /// [`Error::DeliveryExpired`] of `expired`; as an append to the journal.
+    /// Any error from the changelog append.
     pub(crate) fn rest(&self, answered: Answered, delay: Duration, reason: Reason) -> Result<Option<Fate>> {
         let (mut jobs, now) = self.ticked();
         let Answered { offset, delivery } = answered;
@@ -314,7 +317,7 @@ impl Line {
         Ok(Some(jobs.state.rest(offset, now.saturating_add(delay), reason)))
     }
 
-    /// Gives a job up; false if its time was up before.
+    /// Marks a job for the dead-letter topic. Returns `false` if the delivery has timed out.
     pub(crate) fn doom(&self, answered: Answered) -> bool {
         let (mut jobs, now) = self.ticked();
         let is_held = jobs.state.is_held(answered.offset, answered.delivery, now);
@@ -324,7 +327,7 @@ impl Line {
         is_held
     }
 
-    /// Has a job's worker have it for `by` from now; false if its time was up before.
+    /// Resets a delivery's visibility timeout to `by` from now. Returns `false` if the delivery has timed out.
     pub(crate) fn extend(&self, answered: Answered, by: Duration) -> bool {
         let (mut jobs, now) = self.ticked();
         let is_held = jobs.state.is_held(answered.offset, answered.delivery, now);
@@ -334,20 +337,20 @@ impl Line {
         is_held
     }
 
-    /// A job to be copied to the dead letters: the one at `wanted`, or the oldest. The caller answers with
-    /// [`end_burial`](Self::end_burial).
+    /// Claims a job that is due for the dead-letter topic: the one at `wanted`, or else the oldest. The caller must
+    /// report the result with [`end_dead_letter`](Self::end_dead_letter).
     pub(crate) fn begin_burial(&self, wanted: Option<Offset>) -> Option<Burial> {
         let (mut jobs, _) = self.ticked();
         let (offset, reason) = jobs.state.begin_burial(wanted)?;
-        let (record, deliveries) = jobs.state.job(offset).expect("it is to be buried");
+        let (record, deliveries) = jobs.state.job(offset).expect("the claimed job exists");
         Some(Burial { record: record.clone(), deliveries, reason })
     }
 
-    /// A doomed job was copied, or could not be and is tried again after `postponed`. Returns the end of the journal
-    /// that says so.
+    /// Records the result of writing a dead letter. On success, finishes the job and returns the changelog offset to
+    /// sync. On failure, schedules another attempt after `postponed`.
     ///
     /// # Errors
-    /// Why it was not copied; as an append to the journal.
+    /// The error in `copied`, or any error from the changelog append.
     pub(crate) fn end_burial(&self, offset: Offset, copied: Result<()>, postponed: Duration) -> Result<Offset> {
         let mut jobs = self.jobs.lock();
         let ended = copied.and_then(|()| self.table.note(self.row, &[Note::Done(offset..offset + 1)]));
@@ -358,8 +361,9 @@ impl Line {
         ended
     }
 
-    /// Brings the group's committed offset up to date, if it is worth it or `now`: for those who look at lag, and for
-    /// retention. The journal knows better, so nothing waits for the disk and a failure is met again.
+    /// Commits the offset of the oldest unfinished job, if `eagerness` says that a commit is due. Only lag metrics and
+    /// retention use this offset. The changelog is authoritative, so the commit is not synced, and a failed one is
+    /// retried by a later call.
     pub(crate) fn commit(&self, membership: &Sole, eagerness: Eagerness) {
         let to_be_committed = || self.jobs.lock().to_be_committed(eagerness);
         if to_be_committed().is_none() {
@@ -374,12 +378,12 @@ impl Line {
         }
     }
 
-    /// Whether nothing more is read until a job is done with.
+    /// Returns whether the partition has reached `max_in_flight`.
     pub(crate) fn is_full(&self) -> bool {
         self.jobs.lock().state.len() >= self.window
     }
 
-    /// How many jobs are in which phase, and how many records were not read yet.
+    /// Returns the number of jobs in each phase, and the number of unread records.
     pub(crate) fn count(&self) -> (Count, u64) {
         let (jobs, _) = self.ticked();
         let (count, next) = (jobs.state.count(), jobs.state.next());
@@ -394,10 +398,10 @@ impl Line {
         self.partition.transactions().lag(log, offsets, Counted::Committed)
     }
 
-    /// When the oldest record was created that is not done with.
+    /// Returns the timestamp of the oldest unfinished record.
     ///
     /// # Errors
-    /// As a read.
+    /// Any error from reading the log.
     pub(crate) fn oldest(&self) -> Result<Option<Timestamp>> {
         let next = {
             let jobs = self.jobs.lock();
@@ -407,7 +411,7 @@ impl Line {
             jobs.state.next_undone()
         };
         let log = self.partition.log();
-        // Figures wait for no other host.
+        // Metrics must not wait for another node.
         if log.remote().is_some() || self.committed_from(next) == 0 {
             return Ok(None);
         }
@@ -415,7 +419,7 @@ impl Line {
         log.time_of_next(next, log.visible_end(Default::default()))
     }
 
-    /// The jobs as they are now, and when that is.
+    /// Locks the jobs, processes their expired timers, and returns the guard with the current uptime.
     fn ticked(&self) -> (MutexGuard<'_, Jobs>, Duration) {
         let mut jobs = self.jobs.lock();
         let now = self.clock.uptime();
@@ -429,10 +433,10 @@ impl Line {
 }
 
 impl Jobs {
-    /// What the group is to commit, if it is worth it or `now`.
+    /// Returns the offset to commit, or `None` if no commit is due.
     fn to_be_committed(&self, eagerness: Eagerness) -> Option<Offset> {
         let prefix = self.state.prefix();
-        // The first one says that there is a group, which retention may have to wait for.
+        // Always make the first commit: it creates the group, which retention may have to wait for.
         let Some(committed) = self.committed else { return Some(prefix) };
         let behind = prefix.saturating_sub(committed);
         let is_worth_it = behind >= COMMIT_EVERY || self.state.len() == 0;
@@ -440,7 +444,7 @@ impl Jobs {
     }
 }
 
-/// Whether a commit may wait for more.
+/// Whether to commit the group's offset immediately or only after enough progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Eagerness {
     Now,

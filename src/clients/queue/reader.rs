@@ -1,4 +1,4 @@
-//! From a partition's log to jobs: the records that are on the disk, one after the other, each bound to its segment.
+//! Reads a partition's durable records in order, as jobs that borrow from the log's segments.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::common::types::{Offset, Timestamp};
 use crate::log::isolation::filter::ReadCommittedFilter;
 use crate::log::{Cursor, Fetched, Log};
 
-/// Where a record lies: in a segment that stays mapped for as long. Nothing of it is copied.
+/// A zero-copy handle to a record. It keeps the record's segment mapped.
 #[derive(Clone, Debug)]
 pub(crate) struct Located {
     /// The batch, shared by all its records.
@@ -24,7 +24,7 @@ pub(crate) struct Located {
     headers: Place,
 }
 
-/// A slice of a batch.
+/// A byte range within a batch.
 #[derive(Clone, Copy, Debug)]
 struct Place {
     start: u32,
@@ -58,7 +58,7 @@ impl Located {
         }
     }
 
-    /// The record, borrowed from the map.
+    /// Returns the record, borrowed from its batch.
     pub(crate) fn view(&self) -> RecordView<'_> {
         let whole = self.fetched.bytes();
         RecordView {
@@ -79,7 +79,7 @@ impl Located {
     }
 }
 
-/// A place in a partition's log. It reads committed records only.
+/// A read position in a partition's log, with `read_committed` isolation.
 pub(crate) struct Reader {
     partition: Arc<Partition>,
     cursor: Cursor,
@@ -87,17 +87,17 @@ pub(crate) struct Reader {
     /// Offsets that were skipped since they were last [taken](Self::take_skipped), and why.
     skipped: Vec<(Range<Offset>, &'static str)>,
     position: Offset,
-    /// A batch that was fetched and is not yet read to its end.
+    /// A fetched batch that still has unread records.
     rest: Option<Arc<Fetched>>,
 }
 
-/// Why a queue skips the jobs before the log start.
+/// The alert reason for jobs that are skipped because they are before the log start.
 pub(crate) const DELETED: &str = "they were deleted before the queue delivered them";
 
-/// What a read has found.
+/// The result of one read.
 pub(crate) struct Read {
     pub(crate) records: Vec<Located>,
-    /// The log holds nothing more before this offset.
+    /// The next offset to read. All records before it have been returned or skipped.
     pub(crate) position: Offset,
 }
 
@@ -109,12 +109,13 @@ impl Reader {
         Self { partition, cursor, filter, skipped: Vec::new(), position, rest: None }
     }
 
-    /// The next offset to be read.
+    /// Returns the next offset to read.
     pub(crate) fn position(&self) -> Offset {
         self.position
     }
 
-    /// Whether the next records are still on their way from another host, or held back by an open transaction.
+    /// Returns whether the next records are still being fetched from another node, or are blocked by an open
+    /// transaction.
     pub(crate) fn is_waiting(&self) -> bool {
         let log = self.partition.log();
         let has_news = self.filter.blocked_has_news(log, &self.cursor);
@@ -126,12 +127,12 @@ impl Reader {
         std::mem::take(&mut self.skipped)
     }
 
-    /// The next records that are on the disk, `max` of them at most and of one batch.
+    /// Reads up to `max` durable records, all from one batch.
     ///
-    /// What retention has let go of is passed over, and so is damage where the broker was told to.
+    /// Skips records that retention has deleted, and corrupt ranges if the broker is configured to skip them.
     ///
     /// # Errors
-    /// As [`Cursor::next`], with the position left where it was.
+    /// As [`Cursor::next`]. The position is unchanged after an error.
     pub(crate) fn read(&mut self, max: usize) -> Result<Read> {
         let fetched = match self.rest.take() {
             Some(rest) => Some(rest),
@@ -147,7 +148,7 @@ impl Reader {
         Ok(Read { records, position: self.position })
     }
 
-    /// The next batch, uncompressed.
+    /// Fetches the next batch and decompresses it.
     fn fetch_plain(&mut self) -> Result<Option<Arc<Fetched>>> {
         let Some(mut fetched) = self.fetch()? else { return Ok(None) };
         if let Err(error) = fetched.inflate() {
@@ -173,12 +174,12 @@ impl Reader {
             self.position = self.position.max(damage.to);
         }
         match fetched {
-            // Retention was quicker.
+            // Retention deleted the records during the fetch.
             Err(Error::OffsetOutOfRange { .. }) if self.position < log.start() => self.fetch(),
-            // The same on another node: the next call begins where the log does.
+            // Retention deleted them on another node. The next call starts at the new log start.
             Err(Error::OffsetOutOfRange { first, .. }) if self.position < first => Ok(None),
             Ok(None) => {
-                // Behind what compaction has let go at the end of a segment, too.
+                // Also skip the offsets that compaction removed at the end of a segment.
                 self.position = self.position.max(self.cursor.position());
                 Ok(None)
             }
@@ -201,19 +202,19 @@ impl Reader {
                 }
             }
         }
-        // Read to its end, which may lie behind its last record; or as far as was wanted.
+        // If fewer than `max` records were left, move to the batch's end offset, which can be past its last record.
         let last = records.last().filter(|_| records.len() >= max);
         self.position = last.map_or(fetched.end_offset(), |last| last.offset + 1);
         Ok(())
     }
 
-    /// Whether everything that is on the disk was read, and there is more that is not: which a sync would bring.
+    /// Returns whether the reader has read all durable records and the log has more that are not synced yet.
     pub(crate) fn wants_sync(&self) -> bool {
         wants_sync(self.partition.log(), self.position)
     }
 }
 
-/// Whether what comes at `position` is in the log, and not on the disk.
+/// Returns whether the record at `position` is appended but not yet synced, and the log can still sync.
 pub(crate) fn wants_sync(log: &Log, position: Offset) -> bool {
     position >= log.durable_end() && position < log.end() && log.fence().is_none()
 }

@@ -1,4 +1,4 @@
-//! What the handles of one queue share, and everything that is done by whoever comes by.
+//! The state behind all handles of one queue. Its work runs on the threads of the workers that call it.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -23,19 +23,19 @@ use crate::platform::time::{Clock, Deadline};
 use crate::platform::worker::Worker;
 use crate::ring::Notify;
 
-/// After which a dead letter that was refused is tried again.
+/// Delay before a failed write to the dead-letter topic is retried.
 const BURIAL_RETRY: Duration = Duration::from_secs(1);
-/// How long the timer leaves a dead letter to the next `take`.
+/// Grace period in which a `take` can write a due dead letter before the timer does.
 const TIMER_DELAY: Duration = Duration::from_millis(250);
-/// Dead letters that are written on the way to a job.
+/// Maximum number of dead letters per partition that one pass writes.
 const BURIALS_MAX: usize = 16;
 
-/// How a queue is run. Handles on one queue agree on it.
+/// The settings of a queue. All handles of one queue must use equal settings.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Settings {
     pub(crate) topics: Vec<TopicName>,
     pub(crate) dead_letter: Option<TopicName>,
-    /// `None`: as many as it takes.
+    /// The delivery limit, or `None` for unlimited deliveries.
     pub(crate) max_deliveries: Option<u32>,
     pub(crate) visibility_timeout: Duration,
     pub(crate) backoff: Backoff,
@@ -51,15 +51,15 @@ pub(crate) struct Shared {
     pub(crate) lines: Arc<[Line]>,
     pub(crate) table: Arc<Table>,
     pub(crate) dead: Option<DeadLetters>,
-    /// The line to begin with next time.
+    /// Round-robin counter that selects the partition to read first.
     turn: AtomicUsize,
-    /// A job came back, or there is room for another.
+    /// Notified when a job is returned to the queue, or a full partition has room again.
     changed: Notify,
-    /// The earliest moment at which waiting tasks will be woken. Guards only itself.
+    /// The earliest scheduled wake-up of async waiters. Leaf lock.
     wake_at: Mutex<Option<Duration>>,
     /// Writes the dead letters that become due while no worker calls `take`. It has a thread only after a last delivery.
     timer: Worker<Weak<Shared>>,
-    /// When the timer fires next, in the clock's uptime. Guards only itself.
+    /// When the timer fires next, in the clock's uptime. Leaf lock.
     timer_at: Mutex<Option<Duration>>,
     counters: Arc<Counters>,
 }
@@ -71,7 +71,7 @@ struct Counters {
     dead_letters_refused: Counter,
 }
 
-/// What a queue is made of.
+/// The components from which an open queue is built.
 pub(crate) struct Parts {
     pub(crate) settings: Settings,
     pub(crate) membership: Sole,
@@ -81,13 +81,13 @@ pub(crate) struct Parts {
     pub(crate) dead: Option<DeadLetters>,
 }
 
-/// A job and the line it came from.
+/// A delivered job, with the index of its queue partition.
 pub(crate) struct Job {
     pub(crate) line: usize,
     pub(crate) taken: Taken,
 }
 
-/// A delivery of a line.
+/// Identifies one delivery within a queue: the partition's index and the delivery ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Place {
     pub(crate) line: usize,
@@ -126,13 +126,13 @@ impl Shared {
         &self.home.clock
     }
 
-    /// Hands out what is ready now. What is wrong with one partition, or with the dead letters, is told when the others
-    /// have nothing to give.
+    /// Delivers up to `max` jobs that are ready now. An error in one partition or in the dead-letter topic is returned
+    /// only if no job can be delivered.
     pub(crate) fn take_now(self: &Arc<Self>, max: usize) -> Result<Vec<Job>> {
         self.home.check_open()?;
         let mut problem = self.bury_doomed().err();
         let mut jobs = Vec::new();
-        // Relaxed: only fairness hangs on it.
+        // Relaxed: the counter only affects fairness.
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
         for at in 0..self.lines.len() {
             let line = (turn.wrapping_add(at)) % self.lines.len();
@@ -145,14 +145,14 @@ impl Shared {
             }
         }
         if jobs.is_empty() {
-            // Those too that were found to be doomed just now.
+            // Also write the dead letters that became due during this call.
             problem = problem.or(self.bury_doomed().err());
         }
         if problem.is_some() || jobs.iter().any(|job| self.is_last(job.taken.delivery)) {
             self.set_timer();
         }
         self.counters.delivered.add(jobs.len() as u64);
-        // For those who answer, too: each job was taken before.
+        // Compacting here also covers acks and retries, because each one follows a take.
         self.table.tidy();
         match problem {
             Some(error) if jobs.is_empty() => Err(error),
@@ -183,28 +183,28 @@ impl Shared {
         // Otherwise an earlier deadline has replaced this one.
         let is_due = self.timer_at.lock().take_if(|at| *at <= self.clock().uptime()).is_some();
         if is_due && self.home.check_open().is_ok() {
-            // A failure is counted, and tried again after `BURIAL_RETRY`.
+            // A failure is counted, and retried after `DEAD_LETTER_RETRY`.
             let _ = self.bury_doomed();
             self.set_timer();
         }
     }
 
-    /// Whether [`take_now`](Self::take_now) would find something, or say that there never will be.
+    /// Returns whether [`take_now`](Self::take_now) has work to do, or would fail because the broker is closed.
     pub(crate) fn has_work(&self) -> bool {
         self.home.check_open().is_err() || self.lines.iter().any(Line::has_work)
     }
 
-    /// When there will be something to do without anybody's doing.
+    /// Returns the clock uptime at which the next timeout or retry delay ends in any partition.
     pub(crate) fn next_tick(&self) -> Option<Duration> {
         self.lines.iter().filter_map(Line::next_tick).min()
     }
 
-    /// How long until the next tick, by the clock.
+    /// Returns the time until the next timeout or retry delay ends.
     pub(crate) fn until_next_tick(&self) -> Option<Duration> {
         Some(self.next_tick()?.saturating_sub(self.clock().uptime()))
     }
 
-    /// All that a waiter has to listen to.
+    /// Returns all notifications that can make a job available: appends to each partition, and changes in the queue.
     pub(crate) fn news(&self) -> Vec<&Notify> {
         let appended = self.lines.iter().map(|line| line.partition().news(Default::default()));
         appended.chain([&self.changed]).collect()
@@ -214,12 +214,13 @@ impl Shared {
         self.lines.iter().map(|line| Arc::clone(line.partition())).collect()
     }
 
-    /// News of jobs that came back.
+    /// Returns the notification for jobs that are returned to the queue.
     pub(crate) fn changed(&self) -> &Notify {
         &self.changed
     }
 
-    /// Has waiting tasks woken at the next tick, which no waker would tell them of.
+    /// Schedules a wake-up of async waiters for when the next timeout or retry delay ends. Nothing else would wake them
+    /// then.
     pub(crate) fn wake_at_next_tick(self: &Arc<Self>) {
         let Some(next) = self.next_tick() else { return };
         if !self.home.fs.allows_threads() {
@@ -231,16 +232,16 @@ impl Shared {
         }
         let due = Deadline::after(next.saturating_sub(self.clock().uptime()));
         let holder: Weak<dyn Holder> = Arc::downgrade(&(Arc::clone(self) as Arc<dyn Holder>));
-        // Without a thread a task is woken by the next news.
+        // If no thread can be started, the next notification wakes the task.
         if self.home.lingerer.submit_at(due, holder).is_ok() {
             *wake_at = Some(next);
         }
     }
 
-    /// Notes in the page cache that a job is done; returns the end of the journal that says so.
+    /// Acks one job without syncing, and returns the changelog offset to sync.
     ///
     /// # Errors
-    /// [`Error::DeliveryExpired`]; as an append to the journal.
+    /// [`Error::DeliveryExpired`], or any error from the changelog append.
     pub(crate) fn ack(&self, Place { line, answered }: Place) -> Result<Offset> {
         let (end, expired) = self.ack_line(line, &[answered])?;
         if !expired.is_empty() {
@@ -249,7 +250,8 @@ impl Shared {
         Ok(end)
     }
 
-    /// The same for several jobs of one line; those whose time was up come back.
+    /// Acks several jobs of one partition without syncing. Returns the changelog offset to sync, and the deliveries
+    /// that had timed out.
     pub(crate) fn ack_line(&self, line: usize, answers: &[Answered]) -> Result<(Offset, Vec<Answered>)> {
         let line = &self.lines[line];
         let Acked { end, expired, has_made_room, wants_commit } = line.ack(answers)?;
@@ -263,18 +265,18 @@ impl Shared {
         Ok((end, expired))
     }
 
-    /// Waits until what the journal says is as safe as the settings ask for.
+    /// Blocks until the changelog up to `end` is as durable as the queue's ack setting requires.
     pub(crate) fn wait_for(&self, end: Offset) -> Result<()> {
         self.awaited(end).map_or(Ok(()), |end| self.table.journal().sync_to(end))
     }
 
-    /// As [`wait_for`](Self::wait_for), for tasks.
+    /// Async version of [`wait_for`](Self::wait_for).
     pub(crate) async fn until_safe(&self, end: Offset) -> Result<()> {
         let Some(end) = self.awaited(end) else { return Ok(()) };
         self.table.journal().until_synced(end).await
     }
 
-    /// How far the journal has to be safe for that.
+    /// Returns the changelog offset that must be synced before an ack at `end` returns, if any.
     fn awaited(&self, end: Offset) -> Option<Offset> {
         match self.settings.ack_acks {
             Acks::Synced | Acks::Replicated if !seeded_bug!("queue_acks_before_sync") => Some(end),
@@ -282,11 +284,11 @@ impl Shared {
         }
     }
 
-    /// Gives a job back, to come again after `delay`, or by backoff. One that has used up its deliveries becomes a dead
-    /// letter now.
+    /// Returns a job to the queue, for redelivery after `delay` or the queue's backoff. A job that has reached
+    /// `max_deliveries` is dead-lettered immediately.
     ///
     /// # Errors
-    /// [`Error::DeliveryExpired`]; as an append to the journal or to the dead letters.
+    /// [`Error::DeliveryExpired`], or any error from appending to the changelog or the dead-letter topic.
     pub(crate) fn retry(&self, Place { line, answered }: Place, delay: Option<Duration>) -> Result<()> {
         let delay = delay.unwrap_or_else(|| self.backoff(answered.delivery));
         let fate = self.lines[line].rest(answered, delay, Reason::Retried)?;
@@ -298,9 +300,10 @@ impl Shared {
         }
     }
 
-    /// A worker has let go of a job without a word. Nothing is written: what has to be known was when it was taken.
+    /// Handles a delivery that was dropped without an ack, retry or reject. Writes nothing: the delivery was recorded
+    /// when the job was taken.
     pub(crate) fn drop_job(self: &Arc<Self>, Place { line, answered }: Place) {
-        // A job that is dropped rests, so that one at which workers panic does not keep them busy.
+        // Apply the backoff, so that a job that makes workers panic does not keep them busy.
         let rested = self.lines[line].rest(answered, self.backoff(answered.delivery), Reason::Dropped);
         debug_assert!(rested.is_ok(), "nothing is written when a job is dropped: {rested:?}");
         if self.is_last(answered.delivery) {
@@ -313,20 +316,22 @@ impl Shared {
         self.settings.backoff.delay(delivery, self.home.fs.random())
     }
 
-    /// Gives a job up: it is a dead letter when this returns, as safe as acks are.
+    /// Dead-letters a job, and waits until that is as durable as an ack.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] without a dead-letter topic, [`Error::DeliveryExpired`]; as an append to either.
+    /// [`Error::InvalidConfig`] without a dead-letter topic, [`Error::DeliveryExpired`], or any error from appending to
+    /// the changelog or the dead-letter topic.
     pub(crate) fn reject(&self, Place { line, answered }: Place) -> Result<()> {
         if self.dead.is_none() {
-            let limit = "a queue whose jobs are rejected needs a dead-letter topic; the job comes back".into();
+            let limit =
+                "`reject` needs a dead-letter topic, so the job will be redelivered; set one on the queue".into();
             return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit });
         }
         let line = &self.lines[line];
         if !line.doom(answered) {
             return Err(line.expired(self.name(), answered.offset));
         }
-        // Nothing to bury: another worker came by, and is at it.
+        // `None` means that another worker is already writing this dead letter.
         self.bury(line, Some(answered.offset))?.map_or(Ok(()), |end| self.wait_for(end))
     }
 
@@ -338,12 +343,12 @@ impl Shared {
         if self.is_last(answered.delivery) {
             self.set_timer();
         }
-        // Who waits may wait for a later moment.
+        // Waiters may be sleeping until a later deadline.
         self.changed.notify_all();
         Ok(())
     }
 
-    /// Copies what was given up, some of it. All that can be copied is, whatever happens to others.
+    /// Writes a bounded number of due dead letters. Continues after a failure, and returns the first error.
     fn bury_doomed(&self) -> Result<()> {
         let mut problem = None;
         for line in self.lines.iter() {
@@ -358,7 +363,7 @@ impl Shared {
         problem.map_or(Ok(()), Err)
     }
 
-    /// Copies one job to the dead letters, and notes that it is done when the copy is on the disk.
+    /// Writes one job to the dead-letter topic, and marks the job as finished once the copy is on disk.
     fn bury(&self, line: &Line, wanted: Option<Offset>) -> Result<Option<Offset>> {
         let Some(burial) = line.begin_burial(wanted) else { return Ok(None) };
         let Burial { record, deliveries, reason } = burial;
@@ -367,7 +372,7 @@ impl Shared {
                 let from = line.partition().name();
                 dead.send(&Letter { from, record: &record, deliveries, reason })
             }
-            // Only what uses up its deliveries comes here, and without dead letters nothing does.
+            // Unreachable in practice: without a dead-letter topic there is no delivery limit and no reject.
             None => Ok(()),
         };
         let ended = line.end_burial(record.offset(), copied, BURIAL_RETRY);
@@ -380,11 +385,11 @@ impl Shared {
         ended.map(Some)
     }
 
-    /// Sends dead letters back.
+    /// Sends up to `max` dead letters back to their source topics.
     pub(crate) fn redrive(&self, max: u64) -> Result<u64> {
         self.home.check_open()?;
         let Some(dead) = &self.dead else {
-            let limit = "a queue has dead letters to send back if it has a topic for them".into();
+            let limit = "`redrive` needs a dead-letter topic; set one on the queue".into();
             return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit });
         };
         let sent = dead.redrive(max);
@@ -392,13 +397,14 @@ impl Shared {
         sent
     }
 
-    /// How it stands, for those who do not keep it open.
+    /// Returns a handle that reads the queue's metrics without keeping the queue open.
     pub(crate) fn gauge(&self) -> Gauge {
         Gauge { lines: Arc::downgrade(&self.lines), counters: Arc::clone(&self.counters), clock: self.clock().clone() }
     }
 }
 
-/// What can be told of a queue without having it open: its name is free as soon as its last handle is gone.
+/// Weak handle for reading a queue's metrics. It does not keep the queue open, so the name is free once the last queue
+/// handle is dropped.
 #[derive(Clone)]
 pub(crate) struct Gauge {
     lines: Weak<[Line]>,
@@ -407,7 +413,7 @@ pub(crate) struct Gauge {
 }
 
 impl Gauge {
-    /// `None` once the queue is gone. Reads a record where none is known.
+    /// Returns the metrics, or `None` if the queue has closed. May read the log for the oldest record's timestamp.
     pub(crate) fn read(&self) -> Option<QueueMetrics> {
         let mut metrics = QueueMetrics {
             delivered: self.counters.delivered.value(),
@@ -427,7 +433,7 @@ impl Gauge {
             metrics.expired += count.expired;
             metrics.skipped += line.skipped();
             metrics.partitions_full += usize::from(line.is_full());
-            // What cannot be read is told to those who take.
+            // Ignore read errors here; `take` reports them.
             oldest = oldest.into_iter().chain(line.oldest().ok().flatten()).min();
         }
         metrics.oldest_age = oldest.map(|at| self.clock.since(at));
@@ -435,7 +441,7 @@ impl Gauge {
     }
 }
 
-/// Waiting tasks are woken by the thread that calls producers when their linger is over.
+/// Lets the producers' linger timer wake the queue's async waiters.
 impl Holder for Shared {
     fn submit_held(&self) {}
 
@@ -446,7 +452,7 @@ impl Holder for Shared {
 }
 
 impl Drop for Shared {
-    /// For those who look at lag; the journal knows without.
+    /// Commits the final offsets for lag metrics. The queue itself recovers from the changelog.
     fn drop(&mut self) {
         for line in self.lines.iter() {
             line.commit(&self.membership, Eagerness::Now);

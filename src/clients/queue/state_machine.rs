@@ -1,20 +1,20 @@
-//! The jobs of one partition, and what becomes of each: a machine without clock, disk or threads.
+//! The state machine for the jobs of one partition. It uses no clock, disk or threads.
 //!
 //! ```text
 //!              admit                 take                      finish
 //!   the log ─────────► ready ───────────────────► taken ────────────────────► done, forgotten
 //!                      ▲  ▲                        │ │ │                          ▲
-//!                      │  └──── its time is up ────┘ │ │ rejected, or all         │ finish
-//!                      │                             │ │ deliveries used up       │
-//!                      └── due ── delayed ◄── rest ──┘ └───────► doomed ──► burying
+//!                      │  └────── timed out ───────┘ │ │ rejected, or             │ finish
+//!                      │                             │ │ delivery limit           │
+//!                      └── due ── delayed ◄── retry ─┘ └───────► failed ──► dead-lettering
 //!                                                                  ▲           │ postpone
 //!                                                                  └── due ────┘
 //! ```
-//! - Q-1: an offset below `next` that is no job is done, or holds nothing. So what has to be remembered are the jobs.
-//! - Q-2: a job is in `ready`, `timers` or `doomed` exactly as its phase says, and in one of them at most.
-//! - Q-3: deliveries only rise. A delivery is told from those before by its number, so a late answer is known as one.
+//! - QUEUE-1: an offset below `next` that is not in `jobs` is finished or has no record, so only unfinished jobs are kept.
+//! - QUEUE-2: a job's phase determines whether it is in `ready`, `timers` or `failed`. It is in at most one of them.
+//! - QUEUE-3: a job's delivery count only increases. The count identifies each delivery, so a late ack is detected.
 //!
-//! Time is an argument: what a clock says that only goes forward.
+//! The caller passes in the time, which must come from a monotonic clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -23,20 +23,20 @@ use std::time::Duration;
 use crate::clients::queue::state_record::{Note, Saved, Tries};
 use crate::common::types::{Offset, Timestamp};
 
-/// The jobs of one partition. `R` is whatever leads to a job's record.
+/// The unfinished jobs of one partition. `R` is a handle to a job's record.
 #[derive(Debug)]
 pub(crate) struct State<R> {
     deliveries_max: u32,
-    /// The offset behind the last one that was admitted or passed over.
+    /// The offset after the last one that was admitted or skipped.
     next: Offset,
-    /// What was known when the queue was opened, of offsets from `next` on.
+    /// The persisted state from when the queue was opened, for the offsets from `next` on.
     saved: Saved,
     jobs: BTreeMap<Offset, Job<R>>,
     places: Places,
     expired: u64,
 }
 
-/// Where jobs are found whose turn has come (Q-2).
+/// Indexes of the jobs by phase, for finding the next job that is due (QUEUE-2).
 #[derive(Debug, Default)]
 struct Places {
     ready: BTreeSet<Offset>,
@@ -44,7 +44,7 @@ struct Places {
     doomed: BTreeSet<Offset>,
 }
 
-/// A record that is not done with.
+/// An unfinished job.
 #[derive(Debug)]
 struct Job<R> {
     record: R,
@@ -55,42 +55,42 @@ struct Job<R> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
     Ready,
-    /// In a worker's hands until then.
+    /// Held by a worker until the visibility timeout ends at `until`.
     Taken {
         until: Duration,
     },
-    /// To be ready again then.
+    /// Waiting for a retry. The job becomes ready at `due`.
     Delayed {
         due: Duration,
     },
-    /// For the dead letters, at once or then.
+    /// Waiting to be written to the dead-letter topic: immediately, or at `due` after a failed write.
     Doomed {
         reason: Reason,
         due: Option<Duration>,
     },
-    /// Being copied to the dead letters.
+    /// Being written to the dead-letter topic.
     Burying {
         reason: Reason,
     },
 }
 
-/// Why a job was given up.
+/// The reason why a job was dead-lettered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Reason {
-    /// A worker rejected it.
+    /// A worker rejected the job.
     Rejected,
-    /// All deliveries were used up; the last worker asked for another.
+    /// A worker retried the job on its last allowed delivery.
     Retried,
-    /// The last worker did not answer in time.
+    /// The last allowed delivery exceeded the visibility timeout.
     TimedOut,
-    /// The last worker dropped it, or panicked.
+    /// The worker dropped the last allowed delivery, or panicked.
     Dropped,
     /// The process ended during the last delivery.
     Interrupted,
 }
 
 impl Reason {
-    /// One stable word, for a dead letter's header.
+    /// Returns the value for the dead letter's reason header. These strings are stable.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Rejected => "rejected",
@@ -102,16 +102,16 @@ impl Reason {
     }
 }
 
-/// What comes of a job that was given back.
+/// The outcome of returning a job to the queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Fate {
-    /// It is delivered again.
+    /// The job will be redelivered.
     Again,
-    /// It has used up its deliveries.
+    /// The job has reached the delivery limit and will be dead-lettered.
     Doomed,
 }
 
-/// How many jobs are in which phase.
+/// The number of jobs in each phase.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Count {
     pub(crate) ready: u64,
@@ -123,17 +123,17 @@ pub(crate) struct Count {
 }
 
 impl<R> State<R> {
-    /// Goes on from what is known.
+    /// Creates the state machine from the persisted state.
     pub(crate) fn new(saved: Saved, deliveries_max: u32) -> Self {
         Self { deliveries_max, next: saved.base(), saved, jobs: BTreeMap::new(), places: Places::default(), expired: 0 }
     }
 
-    /// The next offset to be admitted.
+    /// Returns the next offset to admit.
     pub(crate) fn next(&self) -> Offset {
         self.next
     }
 
-    /// The next offset to be admitted that is not known to be done with.
+    /// Returns the next offset to admit that is not already recorded as finished.
     pub(crate) fn next_undone(&self) -> Offset {
         (self.next..).find(|offset| !self.saved.is_done(*offset)).unwrap_or(self.next)
     }
@@ -143,19 +143,19 @@ impl<R> State<R> {
         self.saved.undone_in(offsets)
     }
 
-    /// Everything before it is done with.
+    /// Returns the offset of the oldest unfinished job, or `next` if there is none. All earlier offsets are finished.
     pub(crate) fn prefix(&self) -> Offset {
         self.jobs.first_key_value().map_or(self.next, |(offset, _)| *offset)
     }
 
-    /// How many jobs there are that are not done with.
+    /// Returns the number of unfinished jobs.
     pub(crate) fn len(&self) -> usize {
         self.jobs.len()
     }
 
-    /// Takes a record of the log up, unless it is done with.
+    /// Adds a record from the log as a job, unless the persisted state says that it is finished.
     pub(crate) fn admit(&mut self, offset: Offset, record: R, now: Duration, wall: Timestamp) {
-        assert!(offset >= self.next, "offset {offset} is admitted behind {}", self.next);
+        assert!(offset >= self.next, "offset {offset} was admitted out of order; the next offset is {}", self.next);
         self.next = offset + 1;
         if self.saved.is_done(offset) {
             return;
@@ -173,13 +173,13 @@ impl<R> State<R> {
         self.places.enter(offset, phase);
     }
 
-    /// The log holds nothing more before `offset`.
+    /// Advances `next` to `offset`. The log must have no unread records before `offset`.
     pub(crate) fn pass_to(&mut self, offset: Offset) {
         self.next = self.next.max(offset);
         self.saved.add(&Note::Base(self.next));
     }
 
-    /// Sees to everything whose time has come.
+    /// Processes all visibility timeouts and delays that have ended by `now`.
     pub(crate) fn tick(&mut self, now: Duration) {
         while let Some((_, offset)) = self.places.timers.first().copied().filter(|(time, _)| *time <= now) {
             let used_up = self.is_used_up(offset);
@@ -195,61 +195,64 @@ impl<R> State<R> {
         }
     }
 
-    /// When the next [`tick`](Self::tick) has something to do.
+    /// Returns the time of the earliest timer, when [`tick`](Self::tick) next has work.
     pub(crate) fn next_tick(&self) -> Option<Duration> {
         self.places.timers.first().map(|(time, _)| *time)
     }
 
-    /// Returns the earliest time at which a job may have to become a dead letter although no worker answers. O(jobs).
+    /// Returns the earliest time at which a job may have to be dead-lettered without a call from a worker. O(jobs).
     pub(crate) fn next_dead_letter(&self) -> Option<Duration> {
         let is_last = |offset| self.is_used_up(offset) || matches!(self.phase(offset), Phase::Doomed { .. });
         let timer = || self.places.timers.iter().find(|(_, offset)| is_last(*offset)).map(|(time, _)| *time);
         self.places.doomed.first().map(|_| Duration::ZERO).or_else(timer)
     }
 
-    /// The oldest jobs that may be taken, and the numbers their deliveries would have.
+    /// Returns up to `max` ready jobs, oldest first, each with the number of its next delivery.
     pub(crate) fn ready(&self, max: usize) -> impl Iterator<Item = (Offset, u32)> {
         self.places.ready.iter().take(max).map(|offset| (*offset, self.jobs[offset].deliveries.saturating_add(1)))
     }
 
-    /// How many jobs may be taken.
+    /// Returns the number of ready jobs.
     pub(crate) fn ready_len(&self) -> usize {
         self.places.ready.len()
     }
 
-    /// Whether there is something to take or to bury.
+    /// Returns whether a job is ready or a dead letter is due.
     pub(crate) fn has_work(&self) -> bool {
         !self.places.ready.is_empty() || !self.places.doomed.is_empty()
     }
 
-    /// Gives a ready job into a worker's hands, and lends its record.
+    /// Marks a ready job as held by a worker until `until`, and returns its record.
     pub(crate) fn take(&mut self, offset: Offset, until: Duration) -> &R {
-        debug_assert_eq!(self.phase(offset), Phase::Ready, "offset {offset} is taken");
+        debug_assert_eq!(self.phase(offset), Phase::Ready, "offset {offset} must be ready to be taken");
         let job = self.enter(offset, Phase::Taken { until });
         job.deliveries = job.deliveries.saturating_add(1);
         &job.record
     }
 
-    /// Whether this delivery may still be answered.
+    /// Returns whether this delivery is the job's current one and has not timed out.
     pub(crate) fn is_held(&self, offset: Offset, delivery: u32, now: Duration) -> bool {
         self.jobs
             .get(&offset)
             .is_some_and(|job| job.deliveries == delivery && matches!(job.phase, Phase::Taken { until } if until > now))
     }
 
-    /// Leaves a job in its worker's hands until another time.
+    /// Moves the visibility deadline of a taken job to `until`.
     pub(crate) fn extend(&mut self, offset: Offset, until: Duration) {
-        debug_assert!(matches!(self.phase(offset), Phase::Taken { .. }), "offset {offset} is extended");
+        debug_assert!(
+            matches!(self.phase(offset), Phase::Taken { .. }),
+            "offset {offset} must be taken to be extended"
+        );
         self.enter(offset, Phase::Taken { until });
     }
 
-    /// The job is done with.
+    /// Removes a finished job.
     pub(crate) fn finish(&mut self, offset: Offset) {
         let job = self.jobs.remove(&offset).unwrap_or_else(|| no_job(offset));
         self.places.leave(offset, job.phase);
     }
 
-    /// A worker gives a job back, to be ready at `due` unless its deliveries are used up.
+    /// Schedules a job for redelivery at `due`, or for the dead-letter topic if it has reached the delivery limit.
     pub(crate) fn rest(&mut self, offset: Offset, due: Duration, reason: Reason) -> Fate {
         if self.is_used_up(offset) {
             self.doom(offset, reason);
@@ -259,12 +262,13 @@ impl<R> State<R> {
         Fate::Again
     }
 
-    /// The job is given up.
+    /// Marks a job for the dead-letter topic.
     pub(crate) fn doom(&mut self, offset: Offset, reason: Reason) {
         self.enter(offset, Phase::Doomed { reason, due: None });
     }
 
-    /// Has the caller bury a doomed job: the one at `wanted`, or the oldest. Nobody else is told to meanwhile.
+    /// Claims a job that is due for the dead-letter topic: the one at `wanted`, or else the oldest. No other caller can
+    /// claim it meanwhile.
     pub(crate) fn begin_burial(&mut self, wanted: Option<Offset>) -> Option<(Offset, Reason)> {
         let offset = match wanted {
             Some(offset) => Some(offset).filter(|offset| self.places.doomed.contains(offset)),
@@ -275,24 +279,24 @@ impl<R> State<R> {
         Some((offset, reason))
     }
 
-    /// A burial failed; it is tried again at `due`.
+    /// Schedules another attempt at `due`, after writing a dead letter has failed.
     pub(crate) fn postpone_burial(&mut self, offset: Offset, due: Duration) {
         if let Phase::Burying { reason } = self.phase(offset) {
             self.enter(offset, Phase::Doomed { reason, due: Some(due) });
         }
     }
 
-    /// A job's record, and how often it was delivered.
+    /// Returns a job's record and delivery count.
     pub(crate) fn job(&self, offset: Offset) -> Option<(&R, u32)> {
         self.jobs.get(&offset).map(|job| (&job.record, job.deliveries))
     }
 
-    /// The oldest job's record.
+    /// Returns the record of the oldest unfinished job.
     pub(crate) fn oldest(&self) -> Option<&R> {
         self.jobs.values().next().map(|job| &job.record)
     }
 
-    /// How many jobs are in which phase. O(jobs).
+    /// Counts the jobs in each phase. O(jobs).
     pub(crate) fn count(&self) -> Count {
         let jobs = self.jobs.len() as u64;
         let done = self.next - self.prefix() - jobs;
@@ -317,7 +321,7 @@ impl<R> State<R> {
         self.jobs.get(&offset).unwrap_or_else(|| no_job(offset)).phase
     }
 
-    /// Puts a job into a phase, and the offset where the phase wants it (Q-2).
+    /// Sets a job's phase and updates the phase index (QUEUE-2).
     fn enter(&mut self, offset: Offset, phase: Phase) -> &mut Job<R> {
         let job = self.jobs.get_mut(&offset).unwrap_or_else(|| no_job(offset));
         self.places.leave(offset, std::mem::replace(&mut job.phase, phase));
@@ -327,7 +331,7 @@ impl<R> State<R> {
 }
 
 fn no_job<T>(offset: Offset) -> T {
-    panic!("offset {offset} is no job")
+    panic!("no job at offset {offset}")
 }
 
 impl Places {
@@ -364,7 +368,7 @@ impl Places {
 
 #[cfg(test)]
 impl<R> State<R> {
-    /// Checks Q-1 and Q-2 on every job.
+    /// Checks QUEUE-1 and QUEUE-2 for every job.
     pub(crate) fn check(&self) {
         let Places { ready, timers, doomed } = &self.places;
         for (offset, job) in &self.jobs {
@@ -380,6 +384,6 @@ impl<R> State<R> {
             assert!(*offset < self.next, "offset {offset} is a job beyond {}", self.next);
         }
         let known = ready.len() + timers.len() + doomed.len();
-        assert!(known <= self.jobs.len(), "{known} places for {} jobs", self.jobs.len());
+        assert!(known <= self.jobs.len(), "{known} index entries for {} jobs", self.jobs.len());
     }
 }

@@ -1,13 +1,13 @@
-//! What is kept of a queue's jobs in one partition, and how it is written down (F-21).
+//! The persisted delivery state of one queue partition, and its encoding (F-21).
 //!
-//! A record of the journal adds to those before it; in which order two of them are read does not matter, but for one
-//! that begins anew. So a copy of everything may stand anywhere among what it was copied from.
+//! Each changelog record holds updates that are merged into the state. The merge does not depend on their order, except
+//! for a reset (kind 0). A full copy of the state can therefore appear anywhere among the updates that it summarizes.
 //!
 //! ```text
 //! key    0  2  version = 1              value  0  2  version = 1
-//!        2 16  topic id                        2     notes, back to back:
+//!        2 16  topic id                        2     updates, back to back:
 //!       18  4  partition                          kind  then
-//!       22     queue, UTF-8, to the end            0    8 offset          begins anew there: nothing said before holds
+//!       22     queue, UTF-8, to the end            0    8 offset          reset: discard all earlier state
 //!                                                  1    8 offset          all before it is done
 //!                                                  2    8 from, 8 to      done, `to` exclusive
 //!                                                  3    8 offset, 4 deliveries
@@ -31,15 +31,15 @@ const KIND_DONE: u8 = 2; // F-21
 const KIND_TAKEN: u8 = 3; // F-21
 const KIND_DELAYED: u8 = 4; // F-21
 
-/// The longest note, in bytes: one about a delay.
+/// Size of the largest encoded update, which is one with a retry delay.
 const NOTE_LEN_MAX: usize = 29;
 
-const MALFORMED: Strange = Strange::Malformed("it is not a note about a queue's jobs");
+const MALFORMED: Strange = Strange::Malformed("it is not a valid queue state record");
 
-/// Notes in one record of the journal, so that no record is near the limit of one.
+/// Maximum number of updates per changelog record, which keeps records far below the size limit.
 const NOTES_PER_RECORD: usize = 1024;
 
-/// Whose jobs, and where.
+/// Identifies one partition of one queue in the changelog.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct Key {
     pub(crate) queue: String,
@@ -47,27 +47,28 @@ pub(crate) struct Key {
     pub(crate) partition: PartitionId,
 }
 
-/// One thing that is said about jobs.
+/// One update to the persisted state of a queue partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Note {
-    /// Nothing that was said before holds any longer: the queue begins at this offset.
+    /// Discards all earlier state and restarts the queue at this offset.
     Begin(Offset),
-    /// Everything before this offset is done with.
+    /// All jobs before this offset are finished.
     Base(Offset),
-    /// These are done with.
+    /// The jobs in this range are finished.
     Done(Range<Offset>),
-    /// This one has been delivered.
+    /// The job at this offset was delivered, with this delivery count and retry delay.
     Tried(Offset, Tries),
 }
 
-/// How often a job was delivered, and how long it is to rest.
+/// A job's delivery count and its pending retry delay.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Tries {
     pub(crate) deliveries: u32,
     pub(crate) rest: Option<Rest>,
 }
 
-/// A delay by the clock on the wall, which may have been set since: so its length is kept too, and never exceeded.
+/// A retry deadline in wall-clock time. The delay's length is stored too, so that a clock change cannot lengthen the
+/// wait.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Rest {
     pub(crate) not_before: Timestamp,
@@ -81,26 +82,26 @@ impl Rest {
         Self { not_before: Timestamp(not_before), delay_ms }
     }
 
-    /// What is left of it: nothing more once the time has come, and never more than it was.
+    /// Returns the remaining delay: zero after the deadline, and never more than the original delay.
     pub(crate) fn left(self, now: Timestamp) -> Duration {
         let left = self.not_before.0.saturating_sub(now.0).max(0).unsigned_abs();
         Duration::from_millis(left.min(self.delay_ms))
     }
 }
 
-/// All that was said about the jobs of one partition.
+/// The persisted state of one queue partition: the result of merging all its updates.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Saved {
-    /// Everything before it is done with.
+    /// All jobs before this offset are finished.
     base: Offset,
-    /// Done beyond it.
+    /// The finished offsets after `base`.
     done: Ranges,
-    /// Delivered and not done.
+    /// The jobs that were delivered but are not finished.
     tries: BTreeMap<Offset, Tries>,
 }
 
 impl Saved {
-    /// Everything before this offset is done with.
+    /// Returns the offset before which all jobs are finished.
     pub(crate) fn base(&self) -> Offset {
         self.base
     }
@@ -109,12 +110,12 @@ impl Saved {
         offset < self.base || self.done.contains(offset)
     }
 
-    /// How often a job was delivered, if it was and is not done.
+    /// Returns a job's delivery count and retry delay, or `None` if it was never delivered or is finished.
     pub(crate) fn tries(&self, offset: Offset) -> Option<Tries> {
         self.tries.get(&offset).copied()
     }
 
-    /// How many offsets beyond the base are done.
+    /// Returns the number of finished offsets after the base offset.
     pub(crate) fn done_beyond(&self) -> u64 {
         self.done.len()
     }
@@ -126,7 +127,7 @@ impl Saved {
         end.saturating_sub(start) - done
     }
 
-    /// Adds what a note says.
+    /// Merges one update into the state.
     pub(crate) fn add(&mut self, note: &Note) {
         match note {
             Note::Begin(offset) => *self = Self { base: *offset, ..Self::default() },
@@ -139,7 +140,7 @@ impl Saved {
 
     fn add_tries(&mut self, offset: Offset, tries: Tries) {
         let known = self.tries.entry(offset).or_insert(tries);
-        // The later delivery counts, and of one delivery the delay that ended it.
+        // The higher delivery count wins. For equal counts, the later retry deadline wins.
         *known = match known.deliveries.cmp(&tries.deliveries) {
             std::cmp::Ordering::Less => tries,
             std::cmp::Ordering::Equal => Tries { rest: known.rest.max(tries.rest), ..tries },
@@ -147,7 +148,7 @@ impl Saved {
         };
     }
 
-    /// Drops what need not be known any more after a note.
+    /// Drops the entries that an update has made obsolete, and advances the base offset.
     fn forget_done(&mut self, note: &Note) {
         match note {
             Note::Tried(offset, _) => {
@@ -172,7 +173,7 @@ impl Saved {
         }
     }
 
-    /// The whole of it, to be said again: what is read from it adds up to this.
+    /// Returns updates that rebuild this state when they are replayed.
     pub(crate) fn notes(&self) -> Vec<Note> {
         let base = std::iter::once(Note::Base(self.base));
         let done = self.done.iter().map(Note::Done);
@@ -184,10 +185,10 @@ impl Saved {
     }
 }
 
-/// Sets of offsets that lie in rows.
+/// A set of offsets, stored as ranges.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct Ranges {
-    /// Start to end (exclusive): apart from each other, and none empty.
+    /// Maps each range's start to its exclusive end. Ranges are non-empty and never touch.
     by_start: BTreeMap<Offset, Offset>,
 }
 
@@ -213,7 +214,7 @@ impl Ranges {
         self.end_of(offset).is_some()
     }
 
-    /// The end of the row that `offset` is in.
+    /// Returns the end of the range that contains `offset`.
     fn end_of(&self, offset: Offset) -> Option<Offset> {
         self.by_start.range(..=offset).next_back().map(|(_, end)| *end).filter(|end| *end > offset)
     }
@@ -245,7 +246,7 @@ pub(crate) fn encode_key(key: &Key) -> Vec<u8> {
     bytes
 }
 
-/// The values of as many records as the notes need.
+/// Encodes updates as changelog record values, using as many records as needed.
 pub(crate) fn encode_values(notes: &[Note]) -> impl Iterator<Item = Vec<u8>> {
     notes.chunks(NOTES_PER_RECORD).map(|notes| {
         let mut bytes = Vec::with_capacity(2 + NOTE_LEN_MAX * notes.len());
@@ -319,7 +320,7 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeSet;
 
-    /// As `Saved` says of itself, one offset at a time.
+    /// Reference model of `PersistedState` that stores each offset separately.
     #[derive(Default)]
     struct Naive {
         base: Offset,
@@ -375,7 +376,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_said_adds_up_as_it_would_one_offset_at_a_time(notes in vec(notes(), 0..40)) {
+        fn merged_updates_match_per_offset_model(notes in vec(notes(), 0..40)) {
             let (saved, naive) = (saved(&notes), Naive::of(&notes));
             for offset in 0..60 {
                 prop_assert_eq!(saved.is_done(offset), naive.is_done(offset), "offset {}", offset);
@@ -386,8 +387,8 @@ mod tests {
         }
 
         #[test]
-        fn a_copy_may_stand_anywhere_behind_what_it_was_copied_from(notes in vec(notes(), 0..40), at in 0..40_usize) {
-            // A beginning anew is said before there are any copies.
+        fn state_copy_can_appear_anywhere_after_its_updates(notes in vec(notes(), 0..40), at in 0..40_usize) {
+            // A reset is always written before any copy, so leave resets out.
             let notes: Vec<Note> = notes.into_iter().filter(|note| !matches!(note, Note::Begin(_))).collect();
             let at = at.min(notes.len());
             let copy = saved(&notes[..at]).notes();
@@ -399,13 +400,13 @@ mod tests {
         }
 
         #[test]
-        fn notes_come_back_as_they_were_written_and_nothing_else_is_taken_for_them(notes in vec(notes(), 0..40), cut in 0..2000_usize) {
+        fn updates_round_trip_and_truncation_yields_a_prefix(notes in vec(notes(), 0..40), cut in 0..2000_usize) {
             let bytes: Vec<Vec<u8>> = encode_values(&notes).collect();
             let read: Vec<Note> = bytes.iter().flat_map(|bytes| decode_value(bytes).expect("as written")).collect();
             prop_assert_eq!(&read, &notes);
             for value in bytes {
                 let cut = &value[..cut % value.len()];
-                // Whole notes, or nothing.
+                // A truncated value decodes to complete updates or fails.
                 if let Ok(read) = decode_value(cut) {
                     prop_assert!(notes.starts_with(&read), "{:?}", read);
                 }
@@ -413,14 +414,14 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_notes_or_an_error(bytes in vec(any::<u8>(), 0..60)) {
+        fn decoding_arbitrary_bytes_does_not_panic(bytes in vec(any::<u8>(), 0..60)) {
             let _ = decode_value(&bytes);
             let _ = decode_key(&bytes);
         }
     }
 
     #[test]
-    fn the_bytes_are_those_of_the_format() {
+    fn encoding_matches_documented_format() {
         // F-21
         let key = Key { queue: "mailers".into(), topic: TopicId(0x0102), partition: 3 };
         let bytes = encode_key(&key);
@@ -462,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rest_is_never_longer_than_it_was_whatever_the_clock_does() {
+    fn clock_change_never_lengthens_retry_delay() {
         let rest = Rest::new(Timestamp(1_000_000), Duration::from_secs(10));
         for (now, left) in [(1_000_000, 10_000), (1_004_000, 6_000), (1_010_000, 0), (9_999_999, 0), (-5, 10_000)] {
             assert_eq!(rest.left(Timestamp(now)), Duration::from_millis(left), "at {now}");

@@ -1,7 +1,7 @@
-//! What is known of all queues' jobs, kept as a log of its own: the journal `__queue_state` (F-21).
+//! The delivery state of all queues, persisted in the changelog `__queue_state` (F-21).
 //!
-//! A row is one queue's jobs in one partition. What is noted is appended and then holds in the row, under one lock, as
-//! the journal's rules ask for; nothing else is taken under it but the journal's pen.
+//! Each row holds the state of one queue in one partition. An update is appended and applied to its row under one lock,
+//! as the changelog requires. Only the changelog's append lock is taken under that lock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -14,13 +14,13 @@ use crate::common::error::Result;
 use crate::common::types::{Offset, TopicId};
 use crate::platform::sync::plain::Mutex;
 
-/// The internal topic; in a cluster each queue has one of its own, with its name behind a point, since each may be open
-/// on another node.
+/// Name of the internal topic. In a cluster each queue has its own topic, `__queue_state.<queue>`, because queues can
+/// be open on different nodes.
 const QUEUE_TOPIC: &str = "__queue_state";
-/// Rows that a rewrite copies at a time.
+/// Number of rows that a changelog rewrite copies per step.
 const ROWS_AT_ONCE: usize = 16;
 
-/// The rows of one broker.
+/// The queue state store: one row per queue partition, backed by a changelog.
 #[derive(Debug)]
 pub(crate) struct Table {
     journal: Journal,
@@ -39,7 +39,7 @@ struct Row {
     saved: Saved,
 }
 
-/// A row's place, for as long as the broker is open.
+/// Index of a row. It is valid while the state store is open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RowId(usize);
 
@@ -54,7 +54,7 @@ impl Rows {
         id
     }
 
-    /// Those of these topics. A topic that is gone never comes back, and the next rewrite leaves its jobs out.
+    /// Keeps only the rows of `topics`. A deleted topic's ID is never reused, and the next rewrite drops its rows.
     fn of_topics(self, topics: &BTreeSet<TopicId>) -> Self {
         let Self { by_key, rows } = self;
         let mut rows: Vec<Option<Row>> = rows.into_iter().map(Some).collect();
@@ -68,7 +68,7 @@ impl Rows {
 }
 
 impl Table {
-    /// Reads the journal.
+    /// Opens the changelog and replays it.
     ///
     /// # Errors
     /// As [`Journal::open`].
@@ -76,7 +76,7 @@ impl Table {
         let mut rows = Rows::default();
         let journal = Journal::open(registry, &topic_of(registry, queue), |key, value| {
             let RowId(row) = rows.id(&decode_key(key)?);
-            // Nobody writes a null here; it says nothing.
+            // Tombstones are never written to this changelog. Ignore any that appear.
             let notes = value.map_or(Ok(Vec::new()), decode_value)?;
             notes.iter().for_each(|note| rows.rows[row].saved.add(note));
             Ok(())
@@ -84,15 +84,15 @@ impl Table {
         Ok(Self { journal, rows: Mutex::new(rows.of_topics(&registry.ids())) })
     }
 
-    /// Whether there is a journal: one that is not there is made by [`open`](Self::open).
+    /// Returns whether the changelog exists. [`open`](Self::open) creates it otherwise.
     pub(crate) fn exists(registry: &Registry, queue: &str) -> bool {
         Journal::exists(registry, &topic_of(registry, queue))
     }
 
-    /// Has a queue begin anew in these partitions, if it is known there. Returns the end to be [synced](Self::journal).
+    /// Discards the state that `queue` has for these partitions. Returns the [changelog](Self::journal) offset to sync.
     ///
     /// # Errors
-    /// As [`note`](Self::note): some of it is noted then.
+    /// As [`append`](Self::append). Some partitions may have been reset.
     pub(crate) fn begin_anew(&self, queue: &str, places: &[TopicIdPartition]) -> Result<Offset> {
         let mut end = 0;
         for &(topic, partition) in places {
@@ -104,20 +104,21 @@ impl Table {
         Ok(end)
     }
 
-    /// The row of a key, made if it is not there.
+    /// Returns the row for `key`, creating it if needed.
     pub(crate) fn row(&self, key: &Key) -> RowId {
         self.rows.lock().id(key)
     }
 
-    /// What a row says.
+    /// Returns a copy of a row's state.
     pub(crate) fn saved(&self, row: RowId) -> Saved {
         self.rows.lock().rows[row.0].saved.clone()
     }
 
-    /// Notes something in the page cache; returns the end to be [synced](Self::journal).
+    /// Appends updates without syncing and applies them to the row. Returns the [changelog](Self::journal) offset to
+    /// sync.
     ///
     /// # Errors
-    /// As an append: nothing is noted then, as far as this process is concerned.
+    /// Any error from the append. The row in memory is unchanged then.
     pub(crate) fn note(&self, row: RowId, notes: &[Note]) -> Result<Offset> {
         let mut rows = self.rows.lock();
         let Row { key, saved } = &mut rows.rows[row.0];
@@ -127,16 +128,18 @@ impl Table {
         Ok(end)
     }
 
-    /// Everything before `offset` is known to be done from elsewhere; what the row says of it need not be kept.
+    /// Drops a row's entries before `offset` from memory. The group's committed offset already records them as
+    /// finished.
     pub(crate) fn pass_to(&self, row: RowId, offset: Offset) {
         self.rows.lock().rows[row.0].saved.add(&Note::Base(offset));
     }
 
-    /// Writes the journal anew if most of it is old. Waits for the disk then; call it without a lock.
+    /// Rewrites the changelog if most of its records are obsolete. A rewrite waits for the disk, so call this without
+    /// holding a lock.
     pub(crate) fn tidy(&self) {
         let live = self.rows.lock().rows.len();
         if self.journal.is_mostly_old(live) {
-            // A failure is met again later, and harms nothing until then.
+            // A failed rewrite is harmless, and a later call retries it.
             let _ = self.rewrite();
         }
     }
@@ -158,7 +161,7 @@ impl Table {
         })
     }
 
-    /// The journal, to be waited for.
+    /// Returns the changelog, so that callers can sync it.
     pub(crate) fn journal(&self) -> &Journal {
         &self.journal
     }
@@ -178,7 +181,7 @@ mod tests {
     use crate::platform::fs::Simulated;
 
     #[test]
-    fn nothing_is_kept_of_topics_that_are_gone() {
+    fn reopening_drops_rows_of_deleted_topics() {
         let fs = Simulated::new(1);
         let open = || Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0).open().expect("it opens");
         let broker = open();
@@ -194,7 +197,7 @@ mod tests {
         drop(queue);
         broker.delete_topic("a").expect("deleted");
         drop(broker);
-        let table = Table::open(open().registry(), "q").expect("the journal is there");
+        let table = Table::open(open().registry(), "q").expect("the changelog exists");
         assert_eq!(table.rows.lock().rows.len(), 1);
     }
 }

@@ -1,5 +1,4 @@
-//! The machine of a partition's jobs against a list that is looked through from end to end, over random calls, time,
-//! and ends of the process: what is told, and what is known afterwards.
+//! Model test that compares the job state machine with a simple list, over random calls, clock advances and crashes.
 
 use std::time::Duration;
 
@@ -15,14 +14,14 @@ const VISIBILITY: u64 = 10;
 
 #[derive(Clone, Debug)]
 enum Call {
-    /// The log has grown and is read on.
+    /// Admits the next record, appending one to the log if all have been read.
     Admit {
         skip: u64,
     },
     Take {
         max: usize,
     },
-    /// Of the deliveries that were made, by place from the last: also of those that are void by now.
+    /// Acks a past delivery, counted back from the latest. The delivery may have expired.
     Ack(usize),
     Retry(usize, u64),
     Drop(usize),
@@ -32,7 +31,7 @@ enum Call {
         works: bool,
     },
     Time(u64),
-    /// The process ends; the wall clock jumps by so much before the next begins.
+    /// Restarts the process, and moves the wall clock by `jump` milliseconds.
     Crash {
         jump: i64,
     },
@@ -53,7 +52,7 @@ fn calls() -> impl Strategy<Value = Call> {
     ]
 }
 
-/// What a job is waiting for, in milliseconds of uptime.
+/// The event that a job is waiting for. Times are milliseconds of uptime.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Wait {
     Worker(u64),
@@ -70,13 +69,13 @@ struct Job {
     rest: Option<Rest>,
 }
 
-/// The machine, the list, what was noted, and every delivery that was ever made.
+/// The state machine and its reference model, with the persisted state and all past deliveries.
 struct Both {
     state: State<Offset>,
     jobs: Vec<Job>,
     saved: Saved,
     done: Vec<Offset>,
-    /// What the log holds.
+    /// The offsets of the records in the log.
     log: Vec<Offset>,
     deliveries: Vec<(Offset, u32)>,
     now: u64,
@@ -110,7 +109,7 @@ impl Both {
     }
 
     fn job(&mut self, offset: Offset) -> &mut Job {
-        self.jobs.iter_mut().find(|job| job.offset == offset).expect("both know the same jobs")
+        self.jobs.iter_mut().find(|job| job.offset == offset).expect("the model has the job")
     }
 
     fn tick(&mut self) {
@@ -128,7 +127,7 @@ impl Both {
         self.state.tick(self.time());
     }
 
-    /// The delivery a call is about, if it may still be answered; the machine must say the same.
+    /// Returns the offset of a past delivery if it is still valid. Asserts that the state machine agrees.
     fn held(&self, at: usize) -> Option<Offset> {
         let (offset, number) = *self.deliveries.iter().rev().nth(at)?;
         let is_held = self.jobs.iter().any(|job| {
@@ -247,7 +246,7 @@ impl Both {
         let doomed = self.jobs.iter().find(|job| matches!(job.wait, Wait::Burial(due) if due <= now));
         let expected = doomed.map(|job| job.offset);
         let begun = self.state.begin_burial(None).map(|(offset, _)| offset);
-        assert_eq!(begun, expected, "the oldest that is doomed");
+        assert_eq!(begun, expected, "the oldest failed job");
         let Some(offset) = begun else { return };
         if works {
             self.end(offset);
@@ -278,7 +277,7 @@ impl Both {
         assert_eq!(count.ready, waits(|wait| matches!(wait, Wait::Taker)));
     }
 
-    /// Time and workers enough: every record of the log is done with once, and nothing is left.
+    /// Drains the queue, and checks that every record is finished exactly once.
     fn finish(mut self) {
         for _ in 0..self.log.len() * 50 {
             if self.log.iter().any(|offset| *offset >= self.state.next()) {
@@ -293,7 +292,7 @@ impl Both {
             self.bury(true);
         }
         self.done.sort_unstable();
-        assert_eq!(self.done, self.log, "each record is done with, and once");
+        assert_eq!(self.done, self.log, "each record is finished exactly once");
         assert_eq!(self.state.len(), 0);
         assert!(self.log.last().is_none_or(|last| self.state.prefix() == last + 1), "{:?}", self.state);
     }
@@ -303,7 +302,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(if cfg!(debug_assertions) { 400 } else { 10_000 }))]
 
     #[test]
-    fn jobs_come_and_go_as_in_a_list_that_is_looked_through(calls in vec(calls(), 0..120)) {
+    fn state_machine_matches_list_model(calls in vec(calls(), 0..120)) {
         let mut both = Both::new();
         for call in &calls {
             both.call(call);
