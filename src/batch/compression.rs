@@ -1,37 +1,38 @@
-//! Compressed records made plain: gzip, snappy, lz4 and zstd, as Kafka's clients write them.
+//! Batch compression with gzip, snappy, lz4 and zstd, in the formats that Kafka's clients write.
 //!
-//! What comes out is a batch of its own: the same header but for codec, length and checksum, and the records as they
-//! would lie there uncompressed. So whoever reads records knows of no compression.
+//! Decompression produces a complete uncompressed batch, whose header differs only in codec, length and CRC. Code that
+//! reads records therefore never deals with compression.
 //!
-//! Compaction goes the other way too: [`deflate`] compresses a rewritten batch with the codec that it had.
+//! Compaction also compresses: [`deflate`] compresses a rewritten batch with its original codec.
 //!
-//! The bytes are a stranger's. What comes out is bounded while it is inflated, by nothing that the bytes say.
-//! Without the feature `compression` nothing comes out but the error that names it.
+//! The input is untrusted. The output limit is enforced during decompression, and does not rely on sizes declared in
+//! the input. Without the `compression` feature, every call returns an error that names the feature.
 
 use crate::batch::BatchError;
 use crate::batch::decode::BatchView;
 use crate::batch::header::Compression;
 
-/// The batch with its records uncompressed.
+/// Returns a copy of the batch with its records decompressed.
 ///
 /// # Errors
-/// [`BatchError::Malformed`] for what its codec did not write, [`BatchError::Bomb`] for records that come to too much,
-/// [`BatchError::Compressed`] without the feature `compression`.
+/// [`BatchError::Malformed`] if the data is invalid for its codec, [`BatchError::Bomb`] if the output exceeds the size
+/// limit, and [`BatchError::Compressed`] without the `compression` feature.
 #[cfg(feature = "compression")]
 pub(crate) fn inflate(batch: &BatchView<'_>) -> Result<Vec<u8>, BatchError> {
     inflate_within(batch, usize::MAX)
 }
 
-/// As [`inflate`], where the records may come to `limit` bytes at most.
+/// Returns a copy of the batch with its records decompressed, which may take at most `limit` bytes.
 ///
 /// # Errors
-/// As [`inflate`].
+/// [`BatchError::Malformed`] if the data is invalid for its codec, and [`BatchError::Bomb`] if the output exceeds
+/// `limit` or the general size limit.
 #[cfg(feature = "compression")]
 pub(crate) fn inflate_within(batch: &BatchView<'_>, limit: usize) -> Result<Vec<u8>, BatchError> {
     codecs::inflate(batch, codecs::limit(batch.header().batch_len).min(limit))
 }
 
-/// As above: none can be read by this build.
+/// Returns [`BatchError::Compressed`], because this build has no codecs.
 #[cfg(not(feature = "compression"))]
 pub(crate) fn inflate(batch: &BatchView<'_>) -> Result<Vec<u8>, BatchError> {
     Err(BatchError::Compressed(batch.header().compression()))
@@ -53,7 +54,7 @@ pub(crate) fn deflate(plain: &[u8], codec: Compression) -> Result<Vec<u8>, Batch
     checked(codec).or_else(|| checked(Compression::Gzip)).ok_or(BatchError::Compressed(codec))
 }
 
-/// Fails: this build has no codecs.
+/// Returns [`BatchError::Compressed`], because this build has no codecs.
 #[cfg(not(feature = "compression"))]
 pub(crate) fn deflate(_plain: &[u8], codec: Compression) -> Result<Vec<u8>, BatchError> {
     Err(BatchError::Compressed(codec))
@@ -67,16 +68,17 @@ mod codecs {
     use crate::batch::decode::BatchView;
     use crate::batch::header::{ATTRIBUTES_AT, CODEC_MASK, Compression, HEADER_LEN, put_field, reseal};
 
-    /// What the records of any batch may come to, in bytes, however few it has on the wire.
+    /// The decompressed size in bytes that any batch may reach, however small it is when compressed.
     const INFLATED_MAX: usize = 64 << 20;
-    /// A large batch may come to so many times its length.
+    /// The factor by which a large batch may expand, if that allows more than [`INFLATED_MAX`].
     const INFLATED_TIMES: usize = 4;
-    /// No batch may come to more: compaction may have to write it as it is then, into one frame (F-8).
+    /// The hard limit on the decompressed size. Compaction may have to write the batch uncompressed, in one frame
+    /// (F-8).
     const INFLATED_LAST: usize = 512 << 20;
-    /// The largest window of zstd, in bytes: that of its highest level. It is memory only where it is filled.
+    /// The largest accepted zstd window in bytes, which is that of the highest level. Only the filled part uses memory.
     const WINDOW_MAX: u64 = 128 << 20;
 
-    /// What the records of a batch of so many bytes may come to.
+    /// Returns the maximum decompressed size of the records of a batch that is `batch_len` bytes long.
     pub(super) fn limit(batch_len: usize) -> usize {
         INFLATED_MAX.max(batch_len.saturating_mul(INFLATED_TIMES)).min(INFLATED_LAST)
     }
@@ -121,7 +123,7 @@ mod codecs {
                 }
             }
             Compression::Lz4 => {
-                // The Java client refuses linked blocks.
+                // The Java client rejects linked blocks.
                 use lz4_flex::frame::{BlockMode, BlockSize, FrameEncoder, FrameInfo};
                 let frame = FrameInfo::new().block_size(BlockSize::Max64KB).block_mode(BlockMode::Independent);
                 let mut encoder = FrameEncoder::with_frame_info(frame, &mut out);
@@ -141,7 +143,7 @@ mod codecs {
         Ok(out)
     }
 
-    /// A batch that grows by its records, up to a limit.
+    /// The output buffer of a decompression, with a limit on the size of the records.
     struct Plain {
         out: Vec<u8>,
         limit: usize,
@@ -156,10 +158,10 @@ mod codecs {
             BatchError::Bomb { limit: self.limit }
         }
 
-        /// Takes all that comes out of a decoder.
+        /// Appends the whole output of `decoder`, and fails if it exceeds the limit.
         fn read(&mut self, decoder: impl Read) -> Result<(), BatchError> {
             let room = self.room();
-            // One byte more tells a batch that fills its limit from one that goes on.
+            // Read one extra byte, to distinguish output that exactly fills the limit from output that exceeds it.
             let read = decoder.take(room as u64 + 1).read_to_end(&mut self.out);
             if read.map_err(|_: io::Error| NOT_ITS_CODEC)? > room { Err(self.bomb()) } else { Ok(()) }
         }
@@ -172,7 +174,7 @@ mod codecs {
             Ok(())
         }
 
-        /// One block, or Java's stream of blocks.
+        /// Decompresses either one raw snappy block or a snappy-java stream of blocks.
         fn read_snappy(&mut self, packed: &[u8]) -> Result<(), BatchError> {
             let Some(stream) = packed.strip_prefix(XERIAL_MAGIC) else { return self.read_block(packed) };
             let mut rest = stream.get(XERIAL_VERSIONS.len()..).ok_or(NOT_ITS_CODEC)?;
@@ -187,7 +189,7 @@ mod codecs {
 
         fn read_block(&mut self, block: &[u8]) -> Result<(), BatchError> {
             let len = snap::raw::decompress_len(block).map_err(|_| NOT_ITS_CODEC)?;
-            // A block that says more than it can come to would have memory set aside for nothing.
+            // Reject a declared length that the block cannot produce, before allocating memory for it.
             if len > block.len().saturating_mul(SNAPPY_TIMES) {
                 return Err(NOT_ITS_CODEC);
             }
@@ -201,19 +203,19 @@ mod codecs {
         }
     }
 
-    const NOT_ITS_CODEC: BatchError = BatchError::Malformed("its records are not what its codec writes");
+    const NOT_ITS_CODEC: BatchError = BatchError::Malformed("its records cannot be decompressed with its codec");
 
-    /// How a stream of snappy-java begins; versions and blocks follow.
+    /// The magic bytes that start a snappy-java stream. Two version numbers and the blocks follow.
     const XERIAL_MAGIC: &[u8] = b"\x82SNAPPY\0";
     /// The stream's version and the oldest version that can read it: both 1.
     const XERIAL_VERSIONS: [u8; 8] = [0, 0, 0, 1, 0, 0, 0, 1];
     /// Uncompressed bytes per block: the default of snappy-java.
     const XERIAL_BLOCK_LEN: usize = 32 << 10;
-    /// Three bytes of snappy come to 64 at most.
+    /// The maximum expansion ratio of snappy: three input bytes produce at most 64 output bytes.
     const SNAPPY_TIMES: usize = 22;
 }
 
-/// A batch made smaller, for tests and fuzz targets: as Kafka's clients do it.
+/// Helpers for tests and fuzz targets that compress batches as Kafka's clients do.
 #[cfg(all(any(test, fuzzing), feature = "compression"))]
 pub(crate) mod packed {
     use std::io::Write;
@@ -222,16 +224,16 @@ pub(crate) mod packed {
         ATTRIBUTES_AT, BATCH_LENGTH_AT, CODEC_MASK, CRC_AT, Compression, HEADER_LEN, LENGTH_EXCLUDES, crc_of, put_field,
     };
 
-    /// All that there are.
+    /// All compression codecs.
     pub(crate) const CODECS: [Compression; 4] =
         [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd];
 
-    /// The same batch with its records compressed.
+    /// Returns a copy of the batch `plain` with its records compressed by `codec`.
     pub(crate) fn pack(plain: &[u8], codec: Compression) -> Vec<u8> {
         around(plain, codec, &pack_bytes(&plain[HEADER_LEN..], codec))
     }
 
-    /// A batch with the header of another one around bytes that are said to be of this codec.
+    /// Builds a batch from the header of `plain` and the payload `packed`, and labels it as compressed with `codec`.
     pub(crate) fn around(plain: &[u8], codec: Compression, packed: &[u8]) -> Vec<u8> {
         let mut out = [&plain[..HEADER_LEN], packed].concat();
         let attributes = i16::from_be_bytes([plain[ATTRIBUTES_AT], plain[ATTRIBUTES_AT + 1]]) & !CODEC_MASK;
@@ -263,7 +265,8 @@ pub(crate) mod packed {
 
 #[cfg(all(test, feature = "compression"))]
 mod tests {
-    // Bytes of a stranger that take the process down with them, or records that a consumer cannot read.
+    // These tests guard against untrusted input that crashes the process, and against records that consumers cannot
+    // read.
 
     use proptest::prelude::*;
 
@@ -287,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn java_s_stream_of_snappy_blocks_is_read_and_one_that_is_cut_is_not() {
+    fn snappy_java_stream_decompresses_unless_truncated() {
         let plain = batch(&[vec![7; 5000], b"end".to_vec()]);
         let mut stream = b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01".to_vec();
         for block in plain[HEADER_LEN..].chunks(1000) {
@@ -297,12 +300,12 @@ mod tests {
         }
         assert_eq!(inflated(&around(&plain, Compression::Snappy, &stream)), Ok(plain.clone()));
         for len in [9, 18, 21, stream.len() - 1] {
-            inflated(&around(&plain, Compression::Snappy, &stream[..len])).expect_err("it was cut");
+            inflated(&around(&plain, Compression::Snappy, &stream[..len])).expect_err("the stream is truncated");
         }
     }
 
     #[test]
-    fn what_comes_to_more_than_the_limit_is_refused_whatever_it_says_of_itself() {
+    fn output_over_the_limit_is_rejected() {
         let plain = batch(&[b"v".to_vec()]);
         let limit = 100_000;
         let within = |bytes: &[u8]| codecs::inflate(&BatchView::parse(bytes).expect("a sane header"), limit);
@@ -313,13 +316,14 @@ mod tests {
             let bomb = around(&plain, codec, &pack_bytes(&zeros, codec));
             assert_eq!(within(&bomb), Err(BatchError::Bomb { limit }), "{codec}");
         }
-        // Snappy that says 2^32 - 1 bytes and has five.
-        inflated(&around(&plain, Compression::Snappy, &[0xff, 0xff, 0xff, 0xff, 0x0f])).expect_err("it lies");
+        // A five-byte snappy block that declares a length of 2^32 - 1 bytes.
+        inflated(&around(&plain, Compression::Snappy, &[0xff, 0xff, 0xff, 0xff, 0x0f]))
+            .expect_err("the declared length is impossible");
     }
 
     proptest! {
         #[test]
-        fn a_batch_comes_out_of_every_codec_as_it_went_in(
+        fn batch_round_trips_through_every_codec(
             values in proptest::collection::vec((any::<u8>(), 0..300_usize), 1..20),
         ) {
             let values: Vec<_> = values.into_iter().map(|(byte, len)| vec![byte; len]).collect();
@@ -331,7 +335,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_give_a_batch_or_an_error(
+        fn arbitrary_bytes_never_panic(
             bytes in proptest::collection::vec(any::<u8>(), 0..300),
             flips in proptest::collection::vec((any::<u16>(), any::<u8>()), 0..6),
             codec in 0..4_usize,
@@ -339,7 +343,7 @@ mod tests {
             let codec = CODECS[codec];
             let plain = batch(&[bytes.clone(), vec![1; 900], bytes.clone()]);
             let _ = inflated(&around(&plain, codec, &bytes));
-            // Nearly what its codec writes.
+            // Valid compressed data with a few corrupt bytes.
             let mut packed = pack_bytes(&plain[HEADER_LEN..], codec);
             for (at, byte) in flips {
                 let at = usize::from(at) % packed.len();
@@ -359,7 +363,7 @@ mod tests {
     use crate::common::types::Timestamp;
 
     #[test]
-    fn without_the_feature_the_error_names_it() {
+    fn error_names_the_missing_compression_feature() {
         let mut batch = BatchBuilder::new();
         batch.push(&Record::new("v"), Timestamp(0)).expect("it fits");
         let bytes = batch.seal();

@@ -1,4 +1,4 @@
-//! Bytes to records, borrowed: nothing is copied, nothing is trusted, nothing is allocated.
+//! Zero-copy decoding of record batches. The decoder treats its input as untrusted and does not allocate.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use crate::batch::varint::Reader;
 use crate::common::record::{Header, OwnedRecord, RawHeaders, RecordView};
 use crate::common::types::{Offset, Timestamp};
 
-/// A batch in somebody else's bytes: a sane header, and as many bytes as it says.
+/// A borrowed record batch with a valid header and exactly the length that the header declares.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BatchView<'a> {
     header: BatchHeader,
@@ -16,7 +16,7 @@ pub(crate) struct BatchView<'a> {
 }
 
 impl<'a> BatchView<'a> {
-    /// Takes the batch at the front of `bytes`; what lies behind it is left alone. Looks at the header only.
+    /// Parses the batch at the start of `bytes` and ignores any bytes after it. Validates only the header, not the CRC.
     pub(crate) fn parse(bytes: &'a [u8]) -> Result<Self, BatchError> {
         let header = BatchHeader::parse(bytes)?;
         let Some(batch) = bytes.get(..header.batch_len) else {
@@ -25,7 +25,7 @@ impl<'a> BatchView<'a> {
         Ok(Self { header, bytes: batch })
     }
 
-    /// Checks the CRC. It covers the attributes and everything behind them, not the fields before.
+    /// Checks the CRC, which covers the bytes from the attributes field to the end of the batch.
     pub(crate) fn verify(&self) -> Result<(), BatchError> {
         let (stored, computed) = (self.header.crc, crc_of(self.bytes));
         if stored == computed { Ok(()) } else { Err(BatchError::CrcMismatch { stored, computed }) }
@@ -35,23 +35,24 @@ impl<'a> BatchView<'a> {
         &self.header
     }
 
-    /// All of it, header included.
+    /// Returns the whole encoded batch, including the header.
     pub(crate) fn bytes(&self) -> &'a [u8] {
         self.bytes
     }
 
-    /// Its records, each checked as it is read. After an error there are no more.
+    /// Returns an iterator that validates each record as it is read. The iterator ends after the first error.
     ///
     /// # Errors
-    /// [`BatchError::Compressed`], as the first and only item, if the records are not plain.
+    /// [`BatchError::Compressed`], as the only item, if the records are compressed.
     pub(crate) fn records(&self) -> Records<'a> {
         self.records_from(0)
     }
 
-    /// Its records from `offset` on. Of those before it only length and order are checked.
+    /// Returns an iterator over the records from `offset` on. Earlier records are checked only for length and offset
+    /// order.
     pub(crate) fn records_from(&self, offset: Offset) -> Records<'a> {
         let header = &self.header;
-        // What a broker says of a transaction is nobody's record.
+        // A control batch holds a transaction marker, which consumers must not see as a record.
         let (records, records_left) = match header.is_control() {
             false => (&self.bytes[HEADER_LEN..], header.records_count),
             true => (&[][..], 0),
@@ -79,21 +80,21 @@ pub(crate) struct Records<'a> {
     records_left: u32,
     compression: Compression,
     base_offset: Offset,
-    /// Records below this offset delta are passed over.
+    /// The first offset delta to return. Records with a lower delta are skipped.
     delta_from: i64,
     /// The least offset delta that the next record may have.
     delta_next: i64,
-    /// The greatest that any may have.
+    /// The greatest offset delta that a record of this batch may have.
     delta_last: i64,
     times: Times,
 }
 
-/// Where the records' timestamps come from.
+/// The source of the timestamps of a batch's records.
 #[derive(Clone, Copy, Debug)]
 enum Times {
-    /// Each record has its own, relative to `base`.
+    /// Each record has its own timestamp, stored as a delta from `base`.
     Each { base: i64 },
-    /// All have the time at which the batch was appended, whatever they say themselves.
+    /// All records have the batch's append time, and their own timestamp deltas are ignored.
     One(Timestamp),
 }
 
@@ -131,13 +132,13 @@ impl<'a> Records<'a> {
         Some(Err(error))
     }
 
-    /// A batch without records has nothing to refuse.
+    /// Yields the error for a compressed batch, unless the batch has no records left.
     #[cold]
     fn refuse_compressed(&mut self) -> Option<Result<RecordView<'a>, BatchError>> {
         if self.records_left == 0 { None } else { self.fail(BatchError::Compressed(self.compression)) }
     }
 
-    /// Reads the next record, or passes it over if it lies before `delta_from`.
+    /// Reads the next record. Returns `None` if the record is skipped because its offset delta is below `delta_from`.
     #[inline]
     fn read_record(&mut self) -> Result<Option<RecordView<'a>>, BatchError> {
         let length = self.reader.i32().ok_or(BAD_LENGTH)?;
@@ -169,12 +170,13 @@ impl<'a> Records<'a> {
     }
 }
 
-const MORE_THAN_COUNTED: BatchError = BatchError::Malformed("there are bytes behind its last record");
-const BAD_LENGTH: BatchError = BatchError::Malformed("a record does not lie within the batch");
+const MORE_THAN_COUNTED: BatchError = BatchError::Malformed("there are bytes after its last record");
+const BAD_LENGTH: BatchError = BatchError::Malformed("a record extends beyond the batch or has an invalid length");
 const CUT_SHORT: BatchError = BatchError::Malformed("a record ends before its fields do");
 const LONGER_THAN_FIELDS: BatchError = BatchError::Malformed("a record is longer than its fields");
-const BAD_OFFSET_DELTA: BatchError = BatchError::Malformed("offset deltas do not rise from 0 to the last");
-const BAD_FIELD_LENGTH: BatchError = BatchError::Malformed("a key, value or header does not lie within its record");
+const BAD_OFFSET_DELTA: BatchError = BatchError::Malformed("offset deltas are out of order or out of range");
+const BAD_FIELD_LENGTH: BatchError =
+    BatchError::Malformed("a key, value or header extends beyond its record or has an invalid length");
 const BAD_HEADER_COUNT: BatchError = BatchError::Malformed("a count of headers is negative or unreadable");
 const BAD_HEADER_NAME: BatchError = BatchError::Malformed("the name of a header is null or not UTF-8");
 
@@ -188,7 +190,7 @@ fn read_bytes<'a>(reader: &mut Reader<'a>) -> Result<Option<&'a [u8]>, BatchErro
     }
 }
 
-/// Walks the headers, so that [`Headers`] finds nothing wrong later.
+/// Validates all headers of a record, so that [`Headers`] can later decode them without errors.
 #[inline]
 fn read_headers<'a>(reader: &mut Reader<'a>) -> Result<RawHeaders<'a>, BatchError> {
     let count = reader.i32().and_then(|count| u32::try_from(count).ok()).ok_or(BAD_HEADER_COUNT)?;
@@ -204,9 +206,9 @@ fn read_header<'a>(reader: &mut Reader<'a>) -> Result<Header<'a>, BatchError> {
     Ok(Header { name, value: read_bytes(reader)? })
 }
 
-/// Iterator over the headers of a record, in the order they were added; duplicates are kept.
+/// An iterator over the headers of a record, in the order in which they were added, including duplicates.
 ///
-/// Decodes as it goes and copies nothing. Knows how many are left.
+/// It decodes each header on demand without copying, and knows its exact length.
 #[derive(Clone)]
 #[must_use = "an iterator does nothing until it is advanced"]
 pub struct Headers<'a> {
@@ -220,7 +222,7 @@ impl<'a> Iterator for Headers<'a> {
     fn next(&mut self) -> Option<Header<'a>> {
         self.left = self.left.checked_sub(1)?;
         let header = read_header(&mut self.reader);
-        debug_assert!(header.is_ok(), "a header was not checked when its record was: {header:?}");
+        debug_assert!(header.is_ok(), "invalid header in a record that passed validation: {header:?}");
         if header.is_err() {
             self.left = 0;
         }
@@ -243,13 +245,12 @@ impl fmt::Debug for Headers<'_> {
 }
 
 impl<'a> RecordView<'a> {
-    /// The headers in their order.
+    /// Returns an iterator over the record's headers, in order.
     pub fn headers(self) -> Headers<'a> {
         Headers { left: self.headers.count, reader: Reader::new(self.headers.bytes) }
     }
 
-    /// The record with its own copy of the bytes, to outlive the batch. Costs an allocation per key, value and
-    /// header.
+    /// Copies the record, so that it can outlive its batch. This allocates for the key, the value and each header.
     pub fn to_owned_record(&self) -> OwnedRecord {
         OwnedRecord {
             key: self.key.map(<[u8]>::to_vec),
@@ -286,7 +287,8 @@ mod tests {
         BatchView::parse(bytes)?.records().map(|record| record.map(|record| record.to_owned_record())).collect()
     }
 
-    /// Three records with values `v0`, `v1`, `v2`, 1 ms apart, the first with two headers of one name.
+    /// Returns a batch of three records, 1 ms apart, with values `v0`, `v1` and `v2`. The first has two headers of one
+    /// name.
     fn three() -> Vec<u8> {
         let mut batch = BatchBuilder::new();
         for (at, value) in [(0, "v0"), (1, "v1"), (2, "v2")] {
@@ -299,7 +301,7 @@ mod tests {
         batch.take()
     }
 
-    /// A batch around hand-made records, with a CRC that fits.
+    /// Builds a batch from raw record bytes. The length and counts are set, but the CRC is not updated.
     fn batch_of(records: &[u8], count: i32, last_offset_delta: i32) -> Vec<u8> {
         let mut batch = [&three()[..HEADER_LEN], records].concat();
         let length = i32::try_from(batch.len() - LEADER_EPOCH_AT).expect("a small batch");
@@ -310,7 +312,7 @@ mod tests {
     }
 
     fn bytes_or_null() -> impl Strategy<Value = Option<Vec<u8>>> {
-        // Around 64 and 8192 a length takes one byte more.
+        // The varint of a length grows by one byte at 64 and at 8192.
         let len = prop_oneof![Just(0), 1_usize..5, 60_usize..70, 8185_usize..8200];
         proptest::option::of((any::<u8>(), len).prop_map(|(byte, len)| vec![byte; len]))
     }
@@ -332,7 +334,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn records_come_back_as_they_went_in(records in records(), base in 0..u64::MAX / 4, behind in vec(any::<u8>(), 0..9)) {
+        fn records_round_trip_through_a_batch(records in records(), base in 0..u64::MAX / 4, behind in vec(any::<u8>(), 0..9)) {
             let mut bytes = encode(&records);
             patch(&mut bytes, base, 7);
             let len = bytes.len();
@@ -356,7 +358,7 @@ mod tests {
         }
 
         #[test]
-        fn reading_from_an_offset_gives_the_tail_of_reading_all(records in records(), base in 0_u64..1000, from in 0_u64..1200) {
+        fn records_from_returns_the_matching_suffix(records in records(), base in 0_u64..1000, from in 0_u64..1200) {
             let mut bytes = encode(&records);
             patch(&mut bytes, base, 0);
             let batch = BatchView::parse(&bytes).expect("our own batch");
@@ -367,7 +369,7 @@ mod tests {
         }
 
         #[test]
-        fn damaged_batches_give_records_or_an_error_and_never_more_than_they_count(
+        fn corrupt_batch_never_yields_more_than_its_count(
             records in records(),
             damage in vec((any::<prop::sample::Index>(), any::<u8>()), 1..8),
             cut in any::<prop::sample::Index>(),
@@ -382,13 +384,13 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_behind_a_sane_header_give_records_or_an_error(bytes in vec(small_or_any(), 0..200), count in -1..9, last in -1..9) {
+        fn arbitrary_bytes_after_a_valid_header_never_panic(bytes in vec(small_or_any(), 0..200), count in -1..9, last in -1..9) {
             read_all(&bytes);
             read_all(&batch_of(&bytes, count, last));
         }
     }
 
-    /// Small bytes are short lengths, which get further into a record than arbitrary ones do.
+    /// Generates mostly small bytes. They decode as short lengths, so parsing gets further into a record.
     fn small_or_any() -> impl Strategy<Value = u8> {
         prop_oneof![4 => 0_u8..8, 1 => any::<u8>()]
     }
@@ -404,11 +406,11 @@ mod tests {
             assert_eq!(record.headers().count(), record.headers().len(), "a header was counted that cannot be read");
         }
         assert!(count <= batch.header().records_count, "{count} records where {:?}", batch.header());
-        assert!(records.next().is_none(), "a record behind the end or an error");
+        assert!(records.next().is_none(), "the iterator continued after its end or an error");
     }
 
     #[test]
-    fn a_flipped_bit_anywhere_from_the_crc_on_is_noticed() {
+    fn crc_detects_every_single_bit_flip() {
         let whole = three();
         BatchView::parse(&whole).and_then(|batch| batch.verify()).expect("our own batch");
         for at in CRC_AT..whole.len() {
@@ -416,13 +418,13 @@ mod tests {
                 let mut bytes = whole.clone();
                 bytes[at] ^= 1 << bit;
                 let noticed = BatchView::parse(&bytes).and_then(|batch| batch.verify()).is_err();
-                assert!(noticed, "bit {bit} of byte {at} was flipped and nobody noticed");
+                assert!(noticed, "bit {bit} of byte {at} was flipped without being detected");
             }
         }
     }
 
     #[test]
-    fn duplicate_headers_come_back_in_order() {
+    fn duplicate_headers_keep_their_order() {
         let bytes = three();
         let record = BatchView::parse(&bytes).expect("our own batch").records().next().expect("three").expect("sound");
         let headers: Vec<_> = record.headers().map(|header| (header.name, header.value)).collect();
@@ -430,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn the_brokers_time_wins_where_the_batch_says_so() {
+    fn log_append_time_overrides_record_timestamps() {
         let mut bytes = three();
         put_field(&mut bytes, ATTRIBUTES_AT, 0b1000_i16.to_be_bytes());
         put_field(&mut bytes, MAX_TIMESTAMP_AT, 42_i64.to_be_bytes());
@@ -439,26 +441,26 @@ mod tests {
     }
 
     #[test]
-    fn timestamps_that_are_further_apart_than_64_bits_wrap_back_to_themselves() {
+    fn overflowing_timestamp_deltas_round_trip() {
         let at = |ms| OwnedRecord { timestamp: Timestamp(ms), ..OwnedRecord::default() };
         let records = [at(i64::MIN), at(i64::MAX), at(0)];
         assert_eq!(decode(&encode(&records)).as_deref(), Ok(&records[..]));
     }
 
     #[test]
-    fn compressed_records_are_refused_by_the_name_of_their_codec() {
+    fn compressed_batch_error_names_the_codec() {
         for (codec, name) in [(1, "gzip"), (2, "snappy"), (3, "lz4"), (4, "zstd")] {
             let mut bytes = three();
             put_field(&mut bytes, ATTRIBUTES_AT, i16::to_be_bytes(codec));
             let mut records = BatchView::parse(&bytes).expect("the header is sane").records();
-            let refused = records.next().expect("an error").expect_err("plain records cannot come of this");
+            let refused = records.next().expect("an error").expect_err("compressed records cannot be read directly");
             assert!(refused.to_string().contains(name), "{refused}");
-            assert!(records.next().is_none(), "something behind the refusal");
+            assert!(records.next().is_none(), "the iterator continued after the error");
         }
     }
 
     #[test]
-    fn a_compacted_batch_keeps_the_offsets_of_what_is_left() {
+    fn compacted_batch_keeps_original_offsets() {
         // Offsets 0 and 2 of 0 to 4; records of 6 bytes: no attributes, times, keys, values, headers.
         let bytes = batch_of(&[12, 0, 0, 0, 1, 1, 0, 12, 0, 0, 4, 1, 1, 0], 2, 4);
         let batch = BatchView::parse(&bytes).expect("sane");
@@ -466,11 +468,11 @@ mod tests {
         assert_eq!((offsets, batch.header().end_offset()), (vec![0, 2], 5));
 
         let empty = batch_of(&[], 0, 4);
-        assert_eq!(decode(&empty), Ok(vec![]), "all that was in it was compacted away");
+        assert_eq!(decode(&empty), Ok(vec![]), "compaction removed every record");
     }
 
     #[test]
-    fn records_that_contradict_the_format_are_refused_with_the_reason() {
+    fn malformed_records_are_rejected_with_the_reason() {
         let cases: [(&str, BatchError, Vec<u8>); 15] = [
             ("more bytes than records", MORE_THAN_COUNTED, batch_of(&[12, 0, 0, 0, 1, 1, 0, 0], 1, 0)),
             ("bytes without records", MORE_THAN_COUNTED, batch_of(&[0], 0, 0)),
@@ -491,16 +493,16 @@ mod tests {
         for (what, error, bytes) in cases {
             let mut records = BatchView::parse(&bytes).expect(what).records();
             assert_eq!(records.find_map(Result::err), Some(error), "{what}");
-            assert!(records.next().is_none(), "{what}: something behind the error");
+            assert!(records.next().is_none(), "{what}: the iterator continued after the error");
         }
     }
 
     #[test]
-    fn a_header_that_contradicts_itself_is_refused() {
+    fn inconsistent_batch_header_is_rejected() {
         let malformed = |at: usize, value: &[u8]| {
             let mut bytes = three();
             bytes[at..at + value.len()].copy_from_slice(value);
-            BatchView::parse(&bytes).expect_err("a header that is not sane was taken").reason()
+            BatchView::parse(&bytes).expect_err("an invalid header was accepted").reason()
         };
         assert_eq!(malformed(MAGIC_AT, &[1]), "the magic byte is not 2");
         assert_eq!(malformed(BATCH_LENGTH_AT, &48_i32.to_be_bytes()), "its length ends within the header");
@@ -515,14 +517,14 @@ mod tests {
 
         let whole = three();
         for end in 0..whole.len() {
-            let cut = BatchView::parse(&whole[..end]).expect_err("a cut batch was taken");
+            let cut = BatchView::parse(&whole[..end]).expect_err("a truncated batch was accepted");
             let need = if end < HEADER_LEN { HEADER_LEN } else { whole.len() };
             assert_eq!(cut, BatchError::Truncated { have: end, need });
         }
     }
 
     #[test]
-    fn the_kind_of_timestamp_is_read_from_its_bit() {
+    fn timestamp_type_comes_from_its_attribute_bit() {
         let kind = |attributes: i16| {
             let mut bytes = three();
             put_field(&mut bytes, ATTRIBUTES_AT, attributes.to_be_bytes());
@@ -534,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_of_a_record_counts_from_the_batchs_base() {
+    fn record_timestamp_is_relative_to_the_base() {
         let mut bytes = three();
         put_field(&mut bytes, BASE_TIMESTAMP_AT, (-5_i64).to_be_bytes());
         let times: Vec<_> = decode(&bytes).expect("sound").iter().map(|record| record.timestamp.0).collect();

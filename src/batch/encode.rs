@@ -1,7 +1,7 @@
-//! Records into a batch: each encoded once, straight into the bytes that are appended.
+//! Encoding of record batches. Each record is encoded once, directly into the buffer that is appended to the log.
 //!
-//! This is the hot path of every send: a record's length is computed and checked once, then its bytes are stored
-//! into a buffer that is initialised beyond its end, so that no push has to ask for room.
+//! This is the hot path of every send. A record's length is computed and checked once. Its bytes are then written into
+//! a buffer that is already initialised beyond the batch's end, so the individual writes never grow the buffer.
 
 use crate::batch::BatchError;
 use crate::batch::header::{
@@ -13,10 +13,10 @@ use crate::batch::varint;
 use crate::common::record::{Header, Record};
 use crate::common::types::Timestamp;
 
-/// The least that a buffer grows to, in bytes.
+/// The minimum size of an allocated batch buffer, in bytes.
 const BUFFER_LEN_MIN: usize = 512;
 
-/// Who sends a batch, and as which of theirs.
+/// The producer ID, epoch and base sequence that identify a batch for idempotence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ProducerStamp {
     pub(crate) id: i64,
@@ -26,16 +26,16 @@ pub(crate) struct ProducerStamp {
 }
 
 impl ProducerStamp {
-    /// A producer that is not idempotent.
+    /// The stamp of a producer that is not idempotent.
     pub(crate) const NONE: Self = Self { id: -1, epoch: -1, base_sequence: -1 };
 }
 
-/// A batch in the making.
+/// A builder that encodes records into a batch.
 ///
-/// Reusable: [`clear`](Self::clear) keeps the buffer, [`take`](Self::take) gives it away.
+/// The builder is reusable: [`clear`](Self::clear) keeps its buffer, and [`take`](Self::take) moves the buffer out.
 #[derive(Debug)]
 pub(crate) struct BatchBuilder {
-    /// The batch, and behind `end` room that is initialised and means nothing.
+    /// The encoded batch up to `end`, followed by initialised spare space with arbitrary content.
     buffer: Vec<u8>,
     /// End of the last record; [`HEADER_LEN`] when there is none. The header is written by `seal`.
     end: usize,
@@ -46,17 +46,17 @@ pub(crate) struct BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// An empty batch that has allocated nothing yet.
+    /// Creates an empty builder without allocating.
     pub(crate) fn new() -> Self {
         let producer = ProducerStamp::NONE;
         Self { buffer: Vec::new(), end: HEADER_LEN, count: 0, base_timestamp: 0, max_timestamp: 0, producer }
     }
 
-    /// Adds a record, stamped with `now` unless it has a timestamp, and returns its index, which is its offset
-    /// from the batch's base.
+    /// Adds a record and returns its offset delta, which is its index in the batch. A record without a timestamp gets
+    /// `now`.
     ///
     /// # Errors
-    /// [`BatchError::TooLarge`], with the batch as it was.
+    /// [`BatchError::TooLarge`] if the batch would exceed the format's size limit. The batch is then unchanged.
     #[inline]
     pub(crate) fn push(&mut self, record: &Record<'_>, now: Timestamp) -> Result<u32, BatchError> {
         let timestamp = record.timestamp.unwrap_or(now).0;
@@ -64,12 +64,13 @@ impl BatchBuilder {
             self.base_timestamp = timestamp;
             self.max_timestamp = timestamp;
         }
-        // Wraps as in Kafka's own clients: the reader's sum wraps back, whatever the two timestamps.
+        // The delta wraps, as in Kafka's clients. The reader's wrapping addition restores any timestamp.
         let deltas = Deltas { timestamp: timestamp.wrapping_sub(self.base_timestamp), offset: self.count };
 
         let body_len = body_len(record, deltas);
         let size = self.end.saturating_add(varint::I32_LEN_MAX).saturating_add(body_len);
-        // With the whole in an i32 every part is, and the count is too: no record is shorter than 7 bytes.
+        // If the batch length fits in an `i32`, so does every field length. So does the count, since a record takes at
+        // least 7 bytes.
         if size > BATCH_LEN_MAX {
             return Err(BatchError::TooLarge { size });
         }
@@ -83,11 +84,11 @@ impl BatchBuilder {
         Ok(deltas.offset.unsigned_abs())
     }
 
-    /// Writes header and checksum and lends the batch, whose base offset and leader epoch are 0 until patched.
-    /// More records may follow; then it is sealed again.
+    /// Writes the header and CRC, and returns the encoded batch. Its base offset and leader epoch are 0 until the log
+    /// patches them. The caller may add more records and seal the batch again.
     ///
     /// # Panics
-    /// If there is no record: Kafka knows no such batch from a producer.
+    /// If the batch is empty, because Kafka does not allow a producer to send an empty batch.
     #[inline]
     pub(crate) fn seal(&mut self) -> &mut [u8] {
         assert!(self.count > 0, "a batch of {} records cannot be sealed", self.count);
@@ -112,7 +113,7 @@ impl BatchBuilder {
     /// Seals the batch and moves its bytes out; the builder is then empty and without a buffer.
     ///
     /// # Panics
-    /// As [`seal`](Self::seal).
+    /// If the batch is empty.
     pub(crate) fn take(&mut self) -> Vec<u8> {
         self.seal();
         let mut batch = std::mem::take(&mut self.buffer);
@@ -121,36 +122,37 @@ impl BatchBuilder {
         batch
     }
 
-    /// Goes on in a buffer that was used before, in place of the one that was given away.
+    /// Adopts a recycled buffer, to replace the one that `take` moved out. Does nothing if the builder has records, or
+    /// if its own buffer is at least as large.
     pub(crate) fn reuse(&mut self, buffer: Vec<u8>) {
         if self.is_empty() && buffer.len() > self.buffer.len() {
             self.buffer = buffer;
         }
     }
 
-    /// The latest timestamp so far; 0 where there is no record.
+    /// Returns the greatest timestamp in the batch, or 0 if the batch is empty.
     pub(crate) fn max_timestamp(&self) -> Timestamp {
         Timestamp(self.max_timestamp)
     }
 
-    /// Says who sends this batch and those that are made after it.
+    /// Sets the producer ID, epoch and base sequence for this batch and later ones.
     pub(crate) fn stamp(&mut self, producer: ProducerStamp) {
         self.producer = producer;
     }
 
-    /// Forgets the records and keeps the buffer.
+    /// Removes all records and keeps the buffer.
     pub(crate) fn clear(&mut self) {
         self.end = HEADER_LEN;
         self.count = 0;
         self.max_timestamp = 0;
     }
 
-    /// Length of the batch so far with its header, in bytes.
+    /// Returns the current length of the batch in bytes, including the header.
     pub(crate) fn len(&self) -> usize {
         self.end
     }
 
-    /// How many records it has.
+    /// Returns the number of records in the batch.
     pub(crate) fn count(&self) -> u32 {
         self.count.unsigned_abs()
     }
@@ -166,21 +168,22 @@ impl BatchBuilder {
     }
 }
 
-/// An upper bound for the length of a batch of this record alone, header included, in bytes; for the length that
-/// the record adds to a batch, take [`HEADER_LEN`] off. So a limit can be checked before anything is written.
+/// Returns an upper bound on the length in bytes of a batch that contains only `record`, so that callers can check a
+/// limit before encoding. Subtract [`HEADER_LEN`] to bound the length that the record adds to an existing batch.
 pub(crate) fn encoded_len(record: &Record<'_>) -> usize {
     let widest = Deltas { timestamp: i64::MIN, offset: i32::MAX };
     body_len(record, widest).saturating_add(HEADER_LEN + varint::I32_LEN_MAX)
 }
 
-/// What a record says relative to its batch.
+/// A record's timestamp and offset, relative to the base values of its batch.
 #[derive(Clone, Copy)]
 struct Deltas {
     timestamp: i64,
     offset: i32,
 }
 
-/// Length of a record without the length itself. Saturates: headers may name the same huge slice many times.
+/// Returns the encoded length of a record, excluding its length prefix. The sum saturates, because many headers may
+/// refer to one huge slice.
 #[inline]
 fn body_len(record: &Record<'_>, deltas: Deltas) -> usize {
     let numbers = ATTRIBUTES_LEN + varint::len(deltas.timestamp) + varint::len(deltas.offset.into());
@@ -189,7 +192,7 @@ fn body_len(record: &Record<'_>, deltas: Deltas) -> usize {
     payload.saturating_add(numbers).saturating_add(headers)
 }
 
-/// A record's attributes: a byte without a meaning yet.
+/// The length of a record's attributes field, which the format does not use yet.
 const ATTRIBUTES_LEN: usize = 1;
 
 fn headers_len(headers: &[Header<'_>]) -> usize {
@@ -208,11 +211,11 @@ fn bytes_len(bytes: Option<&[u8]>) -> usize {
 
 #[inline]
 fn count_len(count: usize) -> usize {
-    // Beyond i64 the record is refused anyway.
+    // A count beyond `i64` makes the record too large, so it is rejected anyway.
     varint::len(i64::try_from(count).unwrap_or(i64::MAX))
 }
 
-/// Writes a record of `body_len` at `at` and returns where it ends.
+/// Writes a record with a body of `body_len` bytes at position `at`, and returns its end position.
 #[inline]
 fn put_record(out: &mut [u8], at: usize, record: &Record<'_>, deltas: Deltas, body_len: usize) -> usize {
     let body = varint::put(out, at, as_i64(body_len));
@@ -226,7 +229,7 @@ fn put_record(out: &mut [u8], at: usize, record: &Record<'_>, deltas: Deltas, bo
         at = put_bytes(out, at, Some(header.name.as_bytes()));
         at = put_bytes(out, at, header.value);
     }
-    debug_assert_eq!(at, body + body_len, "a record is not as long as was foretold");
+    debug_assert_eq!(at, body + body_len, "the encoded record differs from its computed length");
     at
 }
 
@@ -241,21 +244,21 @@ fn put_bytes(out: &mut [u8], at: usize, bytes: Option<&[u8]>) -> usize {
 
 #[inline]
 fn as_i64(len: usize) -> i64 {
-    len as i64 // at most BATCH_LEN_MAX, as below
+    len as i64 // `push` has checked that the batch is at most BATCH_LEN_MAX
 }
 
 #[inline]
 fn as_i32(len: usize) -> i32 {
     debug_assert!(len <= BATCH_LEN_MAX, "a part of {len} bytes in a batch of at most {BATCH_LEN_MAX}");
-    len as i32 // the whole batch was held to BATCH_LEN_MAX before anything was written
+    len as i32 // `push` has checked that the batch is at most BATCH_LEN_MAX
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Written down by hand from Kafka's description of the format; the CRC by a bitwise CRC-32C in another
-    /// language.
+    /// The expected bytes, derived from Kafka's format description and not from this encoder. The CRC comes from an
+    /// independent bitwise CRC-32C implementation.
     #[rustfmt::skip]
     const GOLDEN: [u8; 91] = [
         0, 0, 0, 0, 0, 0, 0, 0,     // base offset
@@ -293,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_has_the_very_bytes_of_kafkas_format() {
+    fn encoded_batch_matches_kafka_golden_bytes() {
         let mut batch = BatchBuilder::new();
         push_golden(&mut batch);
         assert_eq!((batch.len(), batch.count()), (GOLDEN.len(), 3));
@@ -303,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_builder_that_is_used_again_leaves_nothing_of_what_it_held_before() {
+    fn reused_builder_leaks_no_earlier_bytes() {
         let mut batch = BatchBuilder::new();
         let large = vec![0xee; 10_000];
         batch.push(&Record::new(&large).timestamp(Timestamp(i64::MAX)), Timestamp(0)).expect("it fits");
@@ -318,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sealed_batch_takes_more_records_and_is_sealed_again() {
+    fn sealed_batch_accepts_more_records() {
         let mut batch = BatchBuilder::new();
         let [first, second, third] = golden_records();
         batch.push(&first, Timestamp(1000)).expect("it fits");
@@ -329,22 +332,22 @@ mod tests {
     }
 
     #[test]
-    fn a_record_beyond_the_formats_limit_is_refused_and_the_batch_stays_as_it_was() {
-        // Zeroed memory that nobody touches: the refusal comes before the first byte is copied.
+    fn oversized_record_is_rejected_and_batch_is_unchanged() {
+        // This zeroed memory is never touched, because the record is rejected before any byte is copied.
         let huge = vec![0; BATCH_LEN_MAX];
         let half = &huge[..BATCH_LEN_MAX / 2];
         let mut batch = BatchBuilder::new();
         push_golden(&mut batch);
         let in_headers = Record::new(b"").header("a", half).header("b", half).header("c", half);
         for record in [Record::new(&huge), Record::tombstone(&huge), in_headers] {
-            let refused = batch.push(&record, Timestamp(0)).expect_err("a batch beyond 2^31 bytes was taken");
+            let refused = batch.push(&record, Timestamp(0)).expect_err("a batch beyond 2^31 bytes was accepted");
             assert!(matches!(refused, BatchError::TooLarge { size } if size > BATCH_LEN_MAX), "{refused}");
         }
         assert_eq!(batch.seal(), GOLDEN);
     }
 
     #[test]
-    fn the_foretold_length_is_never_below_the_real_one_and_at_most_17_bytes_above() {
+    fn encoded_len_overestimates_by_at_most_17_bytes() {
         let mut batch = BatchBuilder::new();
         let long = vec![1; 100_000];
         let distant = Record::new(b"").timestamp(Timestamp(i64::MAX));
@@ -358,7 +361,10 @@ mod tests {
                 let before = batch.len();
                 batch.push(&record, Timestamp(0)).expect("it fits");
                 let real = HEADER_LEN + batch.len() - before;
-                assert!((real..=real + 17).contains(&foretold), "{foretold} was foretold for {real}");
+                assert!(
+                    (real..=real + 17).contains(&foretold),
+                    "estimated {foretold} bytes for an actual length of {real}"
+                );
             };
             check(None);
             check(Some(&distant)); // the longest timestamp delta
@@ -367,7 +373,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "a batch of 0 records cannot be sealed")]
-    fn an_empty_batch_cannot_be_sealed() {
+    fn sealing_an_empty_batch_panics() {
         BatchBuilder::new().seal();
     }
 }

@@ -1,29 +1,29 @@
-//! The first 61 bytes of a batch: where each field lies, what it must say, and the two that the log patches.
+//! The 61-byte batch header: field positions, validation, and the two fields that the log patches on append.
 //!
-//! A header is sane (F-12) if and only if
-//! 1. its magic is 2 and its codec is one that Kafka knows;
-//! 2. its length reaches at least to the end of the header;
-//! 3. its base offset, last offset delta and count are not negative, and the last offset fits into 63 bits;
-//! 4. it has no more records than offsets (fewer after compaction, which keeps offsets and may leave none).
+//! A header is valid (F-12) if and only if:
+//! 1. its magic is 2 and its codec is one that Kafka defines;
+//! 2. its length covers at least the header;
+//! 3. its base offset, last offset delta and record count are not negative, and the last offset fits in 63 bits;
+//! 4. it has no more records than offsets. It may have fewer, or none, because compaction keeps the offset range.
 //!
-//! The CRC is checked apart (`BatchView::verify`), once per batch and not at every look.
+//! `BatchView::verify` checks the CRC separately, so that this happens once per batch and not on every parse.
 
 use std::fmt;
 
 use crate::batch::BatchError;
 use crate::common::types::{LeaderEpoch, Offset, Timestamp};
 
-/// Length of the header; the records begin here.
+/// The length of a batch header in bytes. The records start at this position.
 pub(crate) const HEADER_LEN: usize = 61;
 
-/// Patched by the log; outside the CRC.
+/// The position of the base offset, which the log patches on append. The CRC does not cover it.
 pub(crate) const BASE_OFFSET_AT: usize = 0;
-/// Counts the bytes from [`LEADER_EPOCH_AT`] to the end of the batch.
+/// The position of the batch length, which counts the bytes from [`LEADER_EPOCH_AT`] to the end of the batch.
 pub(crate) const BATCH_LENGTH_AT: usize = 8;
-/// Patched by the log; outside the CRC.
+/// The position of the leader epoch, which the log patches on append. The CRC does not cover it.
 pub(crate) const LEADER_EPOCH_AT: usize = 12;
 pub(crate) const MAGIC_AT: usize = 16;
-/// CRC-32C of everything from [`ATTRIBUTES_AT`] to the end of the batch.
+/// The position of the CRC-32C, which covers the bytes from [`ATTRIBUTES_AT`] to the end of the batch.
 pub(crate) const CRC_AT: usize = 17;
 pub(crate) const ATTRIBUTES_AT: usize = 21;
 pub(crate) const LAST_OFFSET_DELTA_AT: usize = 23;
@@ -34,22 +34,22 @@ pub(crate) const PRODUCER_EPOCH_AT: usize = 51;
 pub(crate) const BASE_SEQUENCE_AT: usize = 53;
 pub(crate) const RECORDS_COUNT_AT: usize = 57;
 
-/// The one format written and read here.
+/// The magic byte of RecordBatch v2, the only supported batch format.
 pub(crate) const MAGIC: i8 = 2;
-/// What the batch length does not count: base offset and the length itself.
+/// The number of leading bytes that the batch length field does not count: the base offset and the field itself.
 pub(crate) const LENGTH_EXCLUDES: usize = LEADER_EPOCH_AT;
-/// The largest batch, in bytes: its length must be an `i32`. A round number below the last possible one.
+/// The maximum length of a batch in bytes, chosen so that the whole length fits in an `i32`.
 pub(crate) const BATCH_LEN_MAX: usize = i32::MAX as usize;
 
 /// The bits of the attributes that name the codec.
 pub(crate) const CODEC_MASK: i16 = 0b111;
 const LOG_APPEND_TIME_BIT: i16 = 1 << 3;
-/// Part of a transaction: whether its records count, a marker behind them says.
+/// The attribute bit of a transactional batch. A later transaction marker commits or aborts its records.
 pub(crate) const TRANSACTIONAL_BIT: i16 = 1 << 4;
-/// The broker's word on a transaction, and nobody's record.
+/// The attribute bit of a control batch, which holds a transaction marker instead of user records.
 pub(crate) const CONTROL_BIT: i16 = 1 << 5;
 
-/// How the records of a batch are compressed, by the number in its attributes.
+/// The compression codec of a batch. The discriminant is the codec's number in the batch attributes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Compression {
     None = 0,
@@ -71,29 +71,29 @@ impl fmt::Display for Compression {
     }
 }
 
-/// Who gave the records their timestamps.
+/// The source of a batch's timestamps (Kafka: `message.timestamp.type`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum TimestampType {
-    /// The producer, each record its own.
+    /// The producer gave each record its own timestamp.
     CreateTime,
-    /// The broker, one for the whole batch.
+    /// The broker gave the whole batch one timestamp when it appended the batch.
     LogAppendTime,
 }
 
-/// A sane header, read.
+/// A parsed and validated batch header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct BatchHeader {
     pub(crate) base_offset: Offset,
-    /// Of the whole batch with its header, in bytes.
+    /// The length of the whole batch in bytes, including the header.
     pub(crate) batch_len: usize,
     pub(crate) leader_epoch: LeaderEpoch,
     pub(crate) crc: u32,
     pub(crate) attributes: i16,
-    /// Not negative.
+    /// The batch's last offset minus its base offset. It is never negative.
     pub(crate) last_offset_delta: i32,
     pub(crate) base_timestamp: Timestamp,
     pub(crate) max_timestamp: Timestamp,
-    /// -1 where the producer is not idempotent.
+    /// The producer ID, or -1 if the producer is not idempotent.
     pub(crate) producer_id: i64,
     pub(crate) producer_epoch: i16,
     pub(crate) base_sequence: i32,
@@ -132,17 +132,17 @@ impl BatchHeader {
         Ok(parsed)
     }
 
-    /// The offset of the last record, or of the last that compaction took away.
+    /// Returns the last offset of the batch. Compaction may have removed the record at that offset.
     pub(crate) fn last_offset(&self) -> Offset {
         self.base_offset + u64::from(self.last_offset_delta.unsigned_abs())
     }
 
-    /// The offset after the last (exclusive): where the next batch begins.
+    /// Returns the offset after the batch's last offset, which is where the next batch begins.
     pub(crate) fn end_offset(&self) -> Offset {
         self.last_offset() + 1
     }
 
-    /// Whether it holds the broker's word on a transaction instead of records.
+    /// Returns whether this is a control batch, which holds a transaction marker instead of user records.
     pub(crate) fn is_control(&self) -> bool {
         self.attributes & CONTROL_BIT != 0
     }
@@ -165,7 +165,7 @@ impl BatchHeader {
     }
 }
 
-/// Gives an encoded batch its place: the two fields outside the CRC.
+/// Sets the base offset and leader epoch of an encoded batch. The CRC does not cover them, so it stays valid.
 ///
 /// # Panics
 /// If `bytes` is shorter than a header.
@@ -175,7 +175,7 @@ pub(crate) fn patch(bytes: &mut [u8], base_offset: Offset, leader_epoch: LeaderE
     put_field(bytes, LEADER_EPOCH_AT, leader_epoch.to_be_bytes());
 }
 
-/// A batch without records that takes `count` offsets, for a log that is to go on behind them.
+/// Returns an empty batch that spans `count` offsets. Appending it advances a log's end offset without adding records.
 pub(crate) fn filler(count: u32) -> [u8; HEADER_LEN] {
     let mut batch = [0; HEADER_LEN];
     put_field(&mut batch, BATCH_LENGTH_AT, ((HEADER_LEN - LENGTH_EXCLUDES) as i32).to_be_bytes());
@@ -189,7 +189,7 @@ pub(crate) fn filler(count: u32) -> [u8; HEADER_LEN] {
     batch
 }
 
-/// Whether an idempotent producer sent the batch: its id is not negative.
+/// Returns whether an idempotent producer sent the batch, which is so if its producer ID is not negative.
 ///
 /// # Panics
 /// If `bytes` is shorter than a header.
@@ -198,9 +198,9 @@ pub(crate) fn has_producer(bytes: &[u8]) -> bool {
     bytes[PRODUCER_ID_AT].cast_signed() >= 0
 }
 
-/// The checksum that belongs at [`CRC_AT`] of the batch that is exactly `batch`.
+/// Computes the CRC-32C to store at [`CRC_AT`]. `batch` must be exactly one batch.
 pub(crate) fn crc_of(batch: &[u8]) -> u32 {
-    // Not `checksum(Crc32Iscsi, …)`: that looks the algorithm up, which costs a small batch as much again.
+    // Avoid `checksum(Crc32Iscsi, …)`: its algorithm lookup doubles the cost for a small batch.
     crc_fast::crc32_iscsi(&batch[ATTRIBUTES_AT..])
 }
 
@@ -221,7 +221,7 @@ fn base_offset(header: &[u8; HEADER_LEN], last_offset_delta: i32) -> Result<Offs
     if last_offset_delta < 0 {
         return Err(BatchError::Malformed("its last offset delta is negative"));
     }
-    // The end offset must be sayable too, hence one more than the last.
+    // The end offset, which is one more than the last offset, must also fit in an `i64`.
     if base < 0 || base.checked_add(i64::from(last_offset_delta) + 1).is_none() {
         return Err(BatchError::Malformed("its offsets are not within 0 to 2^63"));
     }
@@ -263,10 +263,10 @@ fn compression(attributes: i16) -> Result<Compression, BatchError> {
 
 #[inline]
 fn field<const N: usize>(header: &[u8; HEADER_LEN], at: usize) -> [u8; N] {
-    *header[at..].first_chunk().expect("every field lies within the header")
+    *header[at..].first_chunk().expect("every field is within the header")
 }
 
-/// Writes a field of a header that lies at the front of `bytes`.
+/// Writes `value` at position `at` of the header at the start of `bytes`.
 #[inline]
 pub(crate) fn put_field<const N: usize>(bytes: &mut [u8], at: usize, value: [u8; N]) {
     bytes[at..at + N].copy_from_slice(&value);

@@ -1,8 +1,8 @@
-//! Record batches: records to bytes and back, in the very bytes of Kafka's RecordBatch v2.
+//! Encoding and decoding of record batches, byte for byte in Kafka's RecordBatch v2 format.
 //!
-//! A batch is the unit of encoding, checksum and append. What is encoded here lies unchanged in memory, in the
-//! file, on Kafka's wire and on a replica; only base offset and leader epoch are patched in, and its CRC leaves
-//! those two out. All numbers are big-endian.
+//! A batch is the unit of encoding, checksumming and appending. The same bytes are used in memory, on disk, in the
+//! Kafka protocol and on replicas. Only the base offset and leader epoch are patched later, and the CRC excludes both.
+//! All fixed-width integers are big-endian.
 //!
 //! ```text
 //!   0 i64 base offset          12 i32 leader epoch    21 i16 attributes           43 i64 producer id
@@ -15,7 +15,8 @@
 //!     key, value, name: length, bytes; length -1 is null. All lengths, counts and deltas are zigzag varints.
 //! ```
 //!
-//! Knows no topics and no files. Everything read is untrusted: any bytes give a batch or a [`BatchError`].
+//! This module does not depend on topics or files. It treats all input as untrusted: any bytes decode to either a batch
+//! or a [`BatchError`].
 
 pub(crate) mod varint;
 pub(crate) mod header;
@@ -31,63 +32,63 @@ pub use decode::Headers;
 pub(crate) use encode::{BatchBuilder, ProducerStamp, encoded_len};
 pub(crate) use header::{Compression, HEADER_LEN, filler, has_producer, patch};
 
-/// Why bytes are not a batch, or records cannot become one. Upper layers convert it and add the place.
+/// An error from encoding or decoding a batch. Higher layers convert it and add the partition or file position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum BatchError {
-    /// The record does not fit into this batch, or into any.
-    #[error("a batch of {size} bytes is larger than the format can say: its length is a signed 32-bit number")]
+    /// Adding the record would exceed the format's limit on the batch size.
+    #[error("a batch of {size} bytes exceeds the format's limit of 2 GiB; send smaller records or batches")]
     TooLarge {
-        /// What the batch would have come to, in bytes.
+        /// The size in bytes that the batch would have had.
         size: usize,
     },
-    /// The bytes end before the batch does.
-    #[error("the bytes end inside a batch: {have} of {need} are there")]
+    /// The input ends before the end of the batch.
+    #[error("the batch is truncated: only {have} of {need} bytes are present")]
     Truncated {
-        /// Bytes given.
+        /// The length of the input in bytes.
         have: usize,
-        /// Bytes needed to go on.
+        /// The number of bytes needed to continue parsing.
         need: usize,
     },
-    /// The magic byte names another format.
+    /// The magic byte is that of an unsupported format version.
     #[error(
-        "the batch has magic {0}, only 2 is read here; produce with a client that speaks Produce version 3 or newer"
+        "the batch has magic {0}, but only magic 2 is supported; produce with a client that speaks Produce version 3 or newer"
     )]
     UnknownMagic(i8),
     /// A field contradicts the format or another field.
     #[error("the batch is malformed: {0}")]
     Malformed(&'static str),
-    /// The bytes are not those that were summed.
-    #[error("the batch has CRC-32C {stored:#010x} but its bytes give {computed:#010x}")]
+    /// The stored CRC does not match the batch's content.
+    #[error("the batch is corrupt: its stored CRC-32C is {stored:#010x}, but the computed one is {computed:#010x}")]
     CrcMismatch {
-        /// As it stands in the batch.
+        /// The CRC in the batch header.
         stored: u32,
-        /// As the bytes give it.
+        /// The CRC computed from the batch's bytes.
         computed: u32,
     },
-    /// The records are compressed, and what was asked for needs them plain.
-    #[error("the records are compressed with {0}; headwater reads them when built with its feature `compression`")]
+    /// The records are compressed, and the operation needs uncompressed records.
+    #[error("the records are compressed with {0}; to read them, build headwater with the feature `compression`")]
     Compressed(Compression),
-    /// Few bytes that would fill the memory.
+    /// The decompressed records exceed the size limit, as in a decompression bomb.
     #[cfg(feature = "compression")]
-    #[error("the records come to more than {limit} bytes when they are inflated; send smaller batches")]
+    #[error("the records take more than {limit} bytes when decompressed; send smaller batches")]
     Bomb {
-        /// What they may come to, in bytes.
+        /// The maximum decompressed size in bytes.
         limit: usize,
     },
 }
 
 impl BatchError {
-    /// What is wrong, in words that need no values: for `Damage` and the like.
+    /// Returns a static description of the error without its values, such as for the `reason` of a `Corruption`.
     pub(crate) fn reason(self) -> &'static str {
         match self {
-            Self::TooLarge { .. } => "the batch is larger than the format can say",
+            Self::TooLarge { .. } => "the batch exceeds the format's size limit",
             Self::Truncated { .. } => "the bytes end inside a batch",
             Self::UnknownMagic(_) => "the magic byte is not 2",
             Self::Malformed(reason) => reason,
             Self::CrcMismatch { .. } => "the CRC-32C does not match the bytes",
             Self::Compressed(_) => "the records are compressed",
             #[cfg(feature = "compression")]
-            Self::Bomb { .. } => "the records come to too many bytes when they are inflated",
+            Self::Bomb { .. } => "the records are too large when decompressed",
         }
     }
 }

@@ -1,27 +1,28 @@
-//! The numbers that the user of a named producer gives to its records, and where a batch stores them (F-19, F-22).
+//! The sequence numbers that an application gives to a named producer's records, and their place in a batch (F-19,
+//! F-22).
 
 use crate::batch::BatchError;
 use crate::batch::decode::BatchView;
 use crate::common::record::RecordView;
 
-/// The header that carries the number of a record that was sent by a named producer: eight bytes, big-endian. It is
+/// The name of the record header that holds a named producer's sequence number, as eight big-endian bytes. It is always
 /// the record's last header.
 pub const SEQUENCE_HEADER: &str = "hw-seq";
 
-/// Ids from here on belong to named producers (F-19).
+/// The lowest producer ID of a named producer. All higher IDs also belong to named producers (F-19).
 pub(crate) const NAMED: i64 = 1 << 62;
 /// Attribute of a batch that compaction has emptied: its base timestamp holds the highest number of the removed records.
 /// Kafka assigns attribute bits from the low end, and its clients ignore those that they do not know.
 pub(crate) const LAST_NUMBER_BIT: i16 = 1 << 14; // F-22
 
-/// The number that a named producer's user gave to a record.
+/// Returns the sequence number in a record's [`SEQUENCE_HEADER`], or `None` if the record has no valid one.
 pub(crate) fn number_of(record: &RecordView<'_>) -> Option<u64> {
     let last = record.headers().last()?;
     let value = last.value.filter(|_| last.name == SEQUENCE_HEADER)?;
     value.try_into().ok().map(u64::from_be_bytes)
 }
 
-/// Returns the first and last number of a batch, or `None` if no named producer wrote it.
+/// Returns the first and last sequence number of a batch, or `None` if no named producer wrote the batch.
 ///
 /// # Errors
 /// [`BatchError`] if the records cannot be read.

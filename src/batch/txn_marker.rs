@@ -1,8 +1,8 @@
-//! The broker's word on a transaction: a control batch of one record that says how it ended in a partition.
+//! Transaction markers: control batches with one record that commits or aborts a transaction in a partition.
 //!
-//! Where brokers are several it says besides who of them has decided: one that was succeeded is late.
+//! A marker also carries the coordinator epoch, so that a cluster can reject a marker from a deposed coordinator.
 //!
-//! Its record is for clients that read committed records only, and is nobody's record: readers here pass over it.
+//! Kafka clients use markers to implement `read_committed`. Headwater's own record iterators skip them.
 
 use crate::batch::decode::BatchView;
 use crate::batch::encode::{BatchBuilder, ProducerStamp};
@@ -19,12 +19,13 @@ pub(crate) enum Outcome {
     Committed = 1,
 }
 
-/// No search by time is to find it.
+/// The timestamp of a marker. It is -1, so that lookups by timestamp do not find markers.
 const NO_TIMESTAMP: Timestamp = Timestamp(-1);
 
-/// The batch that ends a producer's transaction. `coordinator` is the election of who has decided, 0 where it is alone.
+/// Encodes the marker that ends a producer's transaction. `coordinator` is the coordinator epoch, which is 0 on a
+/// standalone broker.
 pub(crate) fn marker(producer_id: i64, epoch: i16, coordinator: i32, outcome: Outcome) -> Vec<u8> {
-    // Version 0 of key and value.
+    // The key and the value both start with a 16-bit version, which is 0.
     let key = [0, 0, 0, outcome as u8];
     let value = [&[0; 2][..], &coordinator.to_be_bytes()].concat();
     let mut batch = BatchBuilder::new();
@@ -37,8 +38,8 @@ pub(crate) fn marker(producer_id: i64, epoch: i16, coordinator: i32, outcome: Ou
     bytes
 }
 
-/// Who has decided, as a marker says. Its record is nobody's, so it is read from its end: the value's last four bytes, and a
-/// count of no headers.
+/// Returns the coordinator epoch of a marker. Record iterators skip control records, so this reads the end of the
+/// batch: the epoch is the value's last four bytes, followed by a one-byte header count of zero.
 pub(crate) fn coordinator_of(marker: &BatchView<'_>) -> i32 {
     marker.bytes().last_chunk().map_or(0, |[word @ .., _headers]: &[u8; 5]| i32::from_be_bytes(*word))
 }

@@ -1,13 +1,13 @@
-//! A batch that a stranger has encoded, to be stored as it came.
+//! Validation of a batch that a client encoded, before it is stored without re-encoding (Kafka: log validation).
 //!
-//! Whoever reads the log later trusts what lies there, so everything is looked at here, once, before the batch gets an
-//! offset. It is stored if and only if
-//! 1. the bytes are one batch, whole, of magic 2, and its CRC holds;
+//! Readers trust the content of the log, so a batch is fully validated here, once, before it gets an offset. It is
+//! accepted if and only if:
+//! 1. the input is exactly one complete batch, with magic 2 and a correct CRC;
 //! 2. it has as many records as offsets, and at least one;
-//! 3. it is a producer's: no control batch, no time of appending, no attribute that is not known here;
-//! 4. its records can be read, uncompressed if need be, by the code that consumers read them with.
+//! 3. a producer may send it: it is not a control batch, and has neither `LogAppendTime` nor an unknown attribute;
+//! 4. the decoder that consumers use can read its records, after decompression if necessary.
 //!
-//! A latest timestamp that is not that of the records is set right, as Kafka does: searches by time go by it.
+//! A max timestamp that does not match the records is corrected, as in Kafka, because lookups by timestamp rely on it.
 
 use crate::batch::decode::BatchView;
 use crate::batch::header::{
@@ -18,30 +18,31 @@ use crate::batch::{BatchError, compression};
 use crate::common::record::RecordView;
 use crate::common::types::Timestamp;
 
-/// What a batch that may be stored says of itself.
+/// A summary of a batch that passed validation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Checked {
-    /// How many records it has.
+    /// The number of records.
     pub(crate) count: u32,
-    /// The latest of their timestamps.
+    /// The latest record timestamp.
     pub(crate) max_timestamp: Timestamp,
-    /// The earliest of their timestamps other than -1, which means none; -1 if no record has one.
+    /// The earliest record timestamp other than -1, which means none. It is -1 if no record has a timestamp.
     pub(crate) min_timestamp: Timestamp,
-    /// Whether one of them has no key.
+    /// Whether any record has no key.
     pub(crate) has_keyless: bool,
-    /// Whose it is, as part of a transaction: id and epoch.
+    /// The producer ID and epoch, if the batch is transactional.
     pub(crate) transaction: Option<(i64, i16)>,
     pub(crate) compression: Compression,
 }
 
-/// What a batch counts for that cannot be unpacked, in bytes: about the most that one may have come to before.
+/// The number of bytes charged to the decompression budget for a batch that fails to decompress. This is about the most
+/// output that the attempt can have produced.
 const FAILURE_COST: usize = 64 << 20;
 
-/// Checks the batch that is all of `bytes`. Its base offset and leader epoch, which the log gives, are set to 0. What
-/// it comes to when it is unpacked is taken off `unpacked_left`, and may not be more.
+/// Validates the batch that fills `bytes`, and resets its base offset and leader epoch to 0 for the log to assign.
+/// `unpacked_left` is the remaining decompression budget in bytes: the decompressed size must fit, and is subtracted.
 ///
 /// # Errors
-/// [`BatchError`] says what does not hold.
+/// [`BatchError`] says which check failed.
 pub(crate) fn check(bytes: &mut [u8], unpacked_left: &mut usize) -> Result<Checked, BatchError> {
     if bytes.len() < HEADER_LEN {
         return Err(BatchError::Truncated { have: bytes.len(), need: HEADER_LEN });
@@ -49,14 +50,14 @@ pub(crate) fn check(bytes: &mut [u8], unpacked_left: &mut usize) -> Result<Check
     patch(bytes, 0, 0);
     let batch = BatchView::parse(bytes)?;
     if batch.bytes().len() != bytes.len() {
-        return Err(BatchError::Malformed("there are bytes behind it: a partition gets one batch at a time"));
+        return Err(BatchError::Malformed("it has trailing bytes; send each partition one batch at a time"));
     }
     batch.verify()?;
     let header = *batch.header();
     match header.attributes & !CODEC_MASK {
         0 | TRANSACTIONAL_BIT => {}
         bits if bits & CONTROL_BIT != 0 => return Err(BatchError::Malformed("only a broker writes control batches")),
-        _ => return Err(BatchError::Malformed("it has attributes that a producer does not give")),
+        _ => return Err(BatchError::Malformed("it has attributes that a producer may not set")),
     }
     if header.records_count == 0 || u64::from(header.records_count) != header.end_offset() {
         return Err(BatchError::Malformed("it must have as many records as offsets, and at least one"));
@@ -92,7 +93,7 @@ pub(crate) fn find_records(
     })
 }
 
-/// Has the records of a batch looked at, uncompressed if need be.
+/// Calls `look` with the batch, after decompressing it if necessary. Decompression is charged to `unpacked_left`.
 fn uncompressed<R>(
     batch: &BatchView<'_>,
     unpacked_left: &mut usize,
@@ -102,7 +103,7 @@ fn uncompressed<R>(
         Compression::None => look(batch),
         _ => {
             let plain = compression::inflate_within(batch, *unpacked_left);
-            // Where it fails, it may do so at the end.
+            // Decompression can fail at its very end, so a failure is charged as if it had produced the most output.
             let cost = plain.as_ref().map_or(FAILURE_COST, Vec::len);
             *unpacked_left = unpacked_left.saturating_sub(cost);
             look(&BatchView::parse(&plain?)?)
@@ -110,7 +111,7 @@ fn uncompressed<R>(
     }
 }
 
-/// Reads every record as a consumer would.
+/// Decodes every record as a consumer would, and collects the batch's summary.
 fn read(batch: &BatchView<'_>) -> Result<Checked, BatchError> {
     let mut checked = Checked {
         count: 0,
@@ -134,7 +135,7 @@ fn read(batch: &BatchView<'_>) -> Result<Checked, BatchError> {
 
 #[cfg(test)]
 mod tests {
-    // A stranger's bytes in the log that every consumer of the topic stumbles over from then on.
+    // These tests guard against storing a malformed batch, which would break every consumer of the topic.
 
     use proptest::prelude::*;
 
@@ -150,7 +151,7 @@ mod tests {
         batch.take()
     }
 
-    /// The batch with a field changed and its CRC right again.
+    /// Returns the test batch with one field changed and the CRC recomputed.
     fn with<const N: usize>(at: usize, value: [u8; N]) -> Vec<u8> {
         let mut bytes = batch();
         put_field(&mut bytes, at, value);
@@ -160,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_producer_s_batch_is_taken_and_not_a_byte_of_it_changes() {
+    fn valid_batch_is_accepted_unchanged() {
         let mut bytes = batch();
         let checked = check(&mut bytes, &mut { usize::MAX }).expect("a good batch");
         let found = (checked.count, checked.max_timestamp, checked.has_keyless, checked.transaction);
@@ -169,8 +170,9 @@ mod tests {
     }
 
     #[test]
-    fn whatever_lies_is_refused() {
-        let reason = |mut bytes: Vec<u8>| check(&mut bytes, &mut { usize::MAX }).expect_err("it was taken").to_string();
+    fn invalid_batches_are_rejected_with_the_reason() {
+        let reason =
+            |mut bytes: Vec<u8>| check(&mut bytes, &mut { usize::MAX }).expect_err("it was accepted").to_string();
         let cases = [
             (vec![], "0 of 61"),
             (batch()[..70].to_vec(), "70 of"),
@@ -178,8 +180,8 @@ mod tests {
             (with(MAGIC_AT, [1]), "magic 1"),
             (with(ATTRIBUTES_AT, [0, 1 << 5]), "control"),
             (with(ATTRIBUTES_AT, [0, 1 << 4]), "no producer id"),
-            (with(ATTRIBUTES_AT, [0, 1 << 3]), "does not give"),
-            (with(ATTRIBUTES_AT, [0, 1 << 6]), "does not give"),
+            (with(ATTRIBUTES_AT, [0, 1 << 3]), "may not set"),
+            (with(ATTRIBUTES_AT, [0, 1 << 6]), "may not set"),
             (with(ATTRIBUTES_AT, [0, 5]), "codec is unknown"),
             (with(RECORDS_COUNT_AT, 0_i32.to_be_bytes()), "as many records as offsets"),
             (with(RECORDS_COUNT_AT, 1_i32.to_be_bytes()), "as many records as offsets"),
@@ -188,27 +190,27 @@ mod tests {
         ];
         for (bytes, part) in cases {
             let reason = reason(bytes);
-            assert!(reason.contains(part), "{reason:?} does not speak of {part:?}");
+            assert!(reason.contains(part), "{reason:?} does not contain {part:?}");
         }
         let mut both = with(RECORDS_COUNT_AT, 3_i32.to_be_bytes());
         put_field(&mut both, LAST_OFFSET_DELTA_AT, 2_i32.to_be_bytes());
         let crc = crc_of(&both);
         put_field(&mut both, CRC_AT, crc.to_be_bytes());
-        assert!(reason(both).contains("does not lie within"), "three records where there are two");
+        assert!(reason(both).contains("extends beyond the batch"), "three records where there are two");
         let mut flipped = batch();
         *flipped.last_mut().expect("a byte") ^= 1;
         assert!(matches!(check(&mut flipped, &mut { usize::MAX }), Err(BatchError::CrcMismatch { .. })));
     }
 
     #[test]
-    fn a_latest_timestamp_that_lies_is_set_right() {
+    fn wrong_max_timestamp_is_corrected() {
         let mut bytes = with(MAX_TIMESTAMP_AT, 999_i64.to_be_bytes());
         check(&mut bytes, &mut { usize::MAX }).expect("a good batch otherwise");
         assert_eq!(bytes, batch());
     }
 
     #[test]
-    fn a_record_without_a_key_is_seen() {
+    fn keyless_record_is_detected() {
         let mut batch = BatchBuilder::new();
         batch.push(&Record::new("a").key(""), Timestamp(7)).expect("it fits");
         assert!(!check(batch.seal(), &mut { usize::MAX }).expect("good").has_keyless, "an empty key is a key");
@@ -218,7 +220,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_refused_or_can_be_read_to_the_end(
+        fn mutated_batch_is_rejected_or_fully_readable(
             flips in proptest::collection::vec((any::<u16>(), any::<u8>()), 0..4),
             cut in 0..9_usize,
             is_summed: bool,
@@ -234,7 +236,7 @@ mod tests {
                 put_field(&mut bytes, CRC_AT, crc.to_be_bytes());
             }
             if let Ok(checked) = check(&mut bytes, &mut { usize::MAX }) {
-                let batch = BatchView::parse(&bytes).expect("it was taken");
+                let batch = BatchView::parse(&bytes).expect("the batch was accepted");
                 prop_assert!(batch.verify().is_ok());
                 prop_assert_eq!(batch.header().end_offset(), u64::from(checked.count));
             }

@@ -1,11 +1,12 @@
-//! Zigzag varints: signed numbers in 1 to 5 (32-bit) or 1 to 10 (64-bit) bytes, small ones of either sign short.
+//! Zigzag varints. A 32-bit integer takes 1 to 5 bytes, and a 64-bit integer 1 to 10. Small values of either sign are
+//! short.
 //!
-//! Read from untrusted bytes: a number that ends too late, or has bits that its type cannot hold, is refused.
-//! A number that is longer than it need be is read, as Kafka does: its bytes were summed and stored as they came.
+//! The reader treats its input as untrusted, and rejects a varint that is too long or overflows its type. Like Kafka,
+//! it accepts a non-minimal encoding, because a client's batch is checksummed and stored as it was sent.
 
-/// The longest a 32-bit number gets, in bytes.
+/// The maximum encoded length of a 32-bit integer, in bytes.
 pub(crate) const I32_LEN_MAX: usize = 5;
-/// The longest a 64-bit number gets, in bytes.
+/// The maximum encoded length of a 64-bit integer, in bytes.
 pub(crate) const I64_LEN_MAX: usize = 10;
 
 #[inline]
@@ -18,10 +19,10 @@ fn unzigzag(raw: u64) -> i64 {
     (raw >> 1).cast_signed() ^ -((raw & 1).cast_signed())
 }
 
-/// Encoded length of a number that is already zigzag, in bytes.
+/// Returns the varint length in bytes of a value that is already zigzag-encoded.
 #[inline]
 fn raw_len(raw: u64) -> usize {
-    // As in `put_raw`: branches that are guessed right cost less than arithmetic that the next write waits for.
+    // As in `put`, well-predicted branches are faster than arithmetic that the next write depends on.
     if raw < 1 << 7 {
         1
     } else if raw < 1 << 14 {
@@ -31,25 +32,25 @@ fn raw_len(raw: u64) -> usize {
     }
 }
 
-/// Encoded length of `value`, in bytes. A number is as long in 32 bits as in 64.
+/// Returns the encoded length of `value` in bytes. The length is the same for the 32-bit and the 64-bit encoding.
 #[inline]
 pub(crate) fn len(value: i64) -> usize {
     raw_len(zigzag(value))
 }
 
-/// Writes `value` at `at` and returns where it ends.
+/// Writes `value` at position `at` and returns the position after it.
 ///
 /// # Panics
-/// If it does not fit.
+/// If the encoded value does not fit in `out`.
 #[inline]
 pub(crate) fn put(out: &mut [u8], at: usize, value: i64) -> usize {
     let raw = zigzag(value);
-    // Nearly every number in a batch has one byte, nearly every other has two.
+    // Almost all varints in a batch take one byte, and most of the rest take two.
     if raw < 1 << 7 {
         out[at] = raw as u8;
         at + 1
     } else if raw < 1 << 14 {
-        let both = (raw & 0x7f | 0x80 | raw >> 7 << 8) as u16; // 14 bits and the mark "more follows"
+        let both = (raw & 0x7f | 0x80 | raw >> 7 << 8) as u16; // 14 bits and a continuation bit
         out[at..at + 2].copy_from_slice(&both.to_le_bytes());
         at + 2
     } else {
@@ -60,7 +61,7 @@ pub(crate) fn put(out: &mut [u8], at: usize, value: i64) -> usize {
 #[inline(never)]
 fn put_long(out: &mut [u8], mut at: usize, mut raw: u64) -> usize {
     while raw >= 1 << 7 {
-        out[at] = raw as u8 | 0x80; // the low seven bits, and more follow
+        out[at] = raw as u8 | 0x80; // the low seven bits and a continuation bit
         raw >>= 7;
         at += 1;
     }
@@ -68,7 +69,7 @@ fn put_long(out: &mut [u8], mut at: usize, mut raw: u64) -> usize {
     at + 1
 }
 
-/// Reads numbers and runs of bytes from the front of a slice; `None` where they do not lie in it.
+/// A cursor that reads varints and byte strings from a slice. Its methods return `None` for truncated or invalid input.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reader<'a> {
     rest: &'a [u8],
@@ -79,13 +80,13 @@ impl<'a> Reader<'a> {
         Self { rest: bytes }
     }
 
-    /// What has not been read yet.
+    /// Returns the bytes that have not been read.
     #[inline]
     pub(crate) fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
-    /// The next byte.
+    /// Reads one byte.
     #[inline]
     pub(crate) fn byte(&mut self) -> Option<u8> {
         let (&byte, rest) = self.rest.split_first()?;
@@ -93,7 +94,7 @@ impl<'a> Reader<'a> {
         Some(byte)
     }
 
-    /// The next `len` bytes; none for a negative length.
+    /// Reads `len` bytes. Returns `None` if `len` is negative or exceeds the remaining input.
     #[inline]
     pub(crate) fn take(&mut self, len: i32) -> Option<&'a [u8]> {
         let (taken, rest) = self.rest.split_at_checked(usize::try_from(len).ok()?)?;
@@ -101,13 +102,13 @@ impl<'a> Reader<'a> {
         Some(taken)
     }
 
-    /// The next number of at most 32 bits.
+    /// Reads a 32-bit zigzag varint.
     #[inline]
     pub(crate) fn i32(&mut self) -> Option<i32> {
         self.raw(I32_LEN_MAX, u32::MAX.into()).map(|raw| unzigzag(raw) as i32) // `raw` is at most u32::MAX
     }
 
-    /// The next number of at most 64 bits.
+    /// Reads a 64-bit zigzag varint.
     #[inline]
     pub(crate) fn i64(&mut self) -> Option<i64> {
         self.raw(I64_LEN_MAX, u64::MAX).map(unzigzag)
@@ -115,7 +116,7 @@ impl<'a> Reader<'a> {
 
     #[inline]
     fn raw(&mut self, len_max: usize, raw_max: u64) -> Option<u64> {
-        // Nearly every number in a batch has one byte, nearly every other has two.
+        // Almost all varints in a batch take one byte, and most of the rest take two.
         match *self.rest {
             [a, ref rest @ ..] if a < 0x80 => {
                 self.rest = rest;
@@ -136,7 +137,7 @@ impl<'a> Reader<'a> {
             let bits = u64::from(byte & 0x7f);
             let shifted = bits << (7 * at);
             if shifted >> (7 * at) != bits {
-                return None; // a tenth byte with more than the 64th bit
+                return None; // the tenth byte overflows 64 bits
             }
             raw |= shifted;
             if byte < 0x80 {
@@ -161,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_have_the_bytes_that_protobuf_and_kafka_give_them() {
+    fn encoding_matches_kafka_test_vectors() {
         // The cases of Kafka's ByteUtilsTest.
         let cases: [(i32, &[u8]); 14] = [
             (0, &[0x00]),
@@ -186,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_that_never_ends_or_does_not_fit_is_refused() {
+    fn unterminated_or_overflowing_varint_is_rejected() {
         assert_eq!(Reader::new(&[0x80; 4]).i32(), None, "cut off");
         assert_eq!(Reader::new(&[0xff, 0xff, 0xff, 0xff, 0xff, 0x01]).i32(), None, "a sixth byte");
         assert_eq!(Reader::new(&[0xff, 0xff, 0xff, 0xff, 0x1f]).i32(), None, "a 33rd bit");
@@ -200,15 +201,15 @@ mod tests {
     }
 
     #[test]
-    fn a_number_that_is_longer_than_it_need_be_is_read() {
+    fn non_minimal_varint_is_accepted() {
         assert_eq!(Reader::new(&[0x82, 0x80, 0x00]).i32(), Some(1));
         assert_eq!(Reader::new(&[0x82, 0x00]).i64(), Some(1));
     }
 
     proptest! {
         #[test]
-        fn every_number_comes_back_with_the_length_that_was_foretold(wide: i64, shift in 0_u32..64) {
-            let wide = wide >> shift; // else nearly all would be of full length
+        fn varint_round_trips_with_the_computed_length(wide: i64, shift in 0_u32..64) {
+            let wide = wide >> shift; // otherwise almost all values would have the maximum length
             let narrow = wide as i32;
             let mut bytes = [0; 2 * I64_LEN_MAX];
             let middle = put(&mut bytes, 0, wide);

@@ -1,8 +1,8 @@
-//! Counters that cost a relaxed add, and what they stood at when somebody asked.
+//! Monotonic counters for metrics, built on relaxed atomics.
 
 use crate::platform::sync::{AtomicU64, Ordering};
 
-/// A number that only grows.
+/// A monotonically increasing atomic counter.
 #[derive(Debug)]
 pub(crate) struct Counter(AtomicU64);
 
@@ -11,20 +11,21 @@ impl Counter {
         Self(AtomicU64::new(0))
     }
 
-    /// Adds, whoever else does.
+    /// Adds `n` atomically. Concurrent callers are safe.
     pub(crate) fn add(&self, n: u64) {
-        // Relaxed: a counter orders nothing but itself.
+        // Relaxed: the counter does not synchronize any other memory.
         self.0.fetch_add(n, Ordering::Relaxed);
     }
 
-    /// Adds where nobody else does at the same time: under a lock, say. A tenth of the price.
+    /// Adds `n` with a load and a store, at a tenth of the cost of an atomic add. The caller must be the only writer,
+    /// for example by holding a lock, or updates are lost.
     pub(crate) fn add_alone(&self, n: u64) {
-        // Relaxed, twice: as in `add`.
+        // Relaxed, both: there is one writer, and the counter does not synchronize any other memory.
         self.0.store(self.0.load(Ordering::Relaxed) + n, Ordering::Relaxed);
     }
 
     pub(crate) fn value(&self) -> u64 {
-        // Relaxed: as in `add`.
+        // Relaxed: the counter does not synchronize any other memory.
         self.0.load(Ordering::Relaxed)
     }
 }

@@ -1,8 +1,8 @@
-//! The operating system's files. Beside the network's sockets, this is the only file that names `std::fs`.
+//! The [`Fs`] implementation for the operating system's file system. Other modules use the trait instead of `std::fs`.
 //!
-//! Linux is the platform it is tuned for. Elsewhere every operation keeps its promise by plainer means: space is
-//! allocated by writing zeros, a range is zeroed by writing, and maps are for reading only
-//! ([`has_unified_cache`](Fs::has_unified_cache) is false). Errors are the system's own, with their number.
+//! The implementation is tuned for Linux. Other platforms give the same guarantees with slower fallbacks: they allocate
+//! and zero a range by writing zeros, and use memory maps only for reading
+//! ([`has_unified_cache`](Fs::has_unified_cache) is false). Errors from the operating system keep their error code.
 
 use std::fs::OpenOptions;
 use std::hash::BuildHasher;
@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 use crate::platform::fs::fork::{HeldLock, Process, check_not_inherited};
 use crate::platform::fs::{File, Fs, Region};
 
-/// Who may enter a directory that is made here: its owner. What lies in it is closed to the others by that.
+/// The mode of new directories. Only the owner may enter them, which also protects the files inside.
 #[cfg(unix)]
 const OWNERS: u32 = 0o700;
 
@@ -50,7 +50,7 @@ impl Fs for Disk {
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        // A forked child that opens a broker of its own is to get as far as the lock.
+        // Allow an existing directory, so that a forked child that opens its own broker gets as far as taking the lock.
         check_not_inherited(path).or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) })?;
         let mut builder = std::fs::DirBuilder::new();
         #[cfg(unix)]
@@ -64,18 +64,18 @@ impl Fs for Disk {
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
-        // A name that is not Unicode is none of ours, but it is there: it is listed as well as it can be, so that
-        // a directory with somebody else's files in it is not taken for an empty one.
+        // Headwater never creates a name that is not Unicode. Such a name is still listed, lossily, so that a directory
+        // with unrelated files is not mistaken for an empty one.
         std::fs::read_dir(path)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        // Windows has no way to open a directory for a sync; NTFS journals names by itself.
+        // Windows cannot open a directory for an fsync. NTFS journals directory entries itself.
         if cfg!(windows) { Ok(()) } else { std::fs::File::open(path)?.sync_all() }
     }
 
     fn lock(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        // Not truncated: until the lock is ours, what the file says is the holder's.
+        // Do not truncate: until this process has the lock, the file's content belongs to the current holder.
         let open = || open(OpenOptions::new().read(true).write(true).create(true).truncate(false), path);
         let locked = open()?;
         // The lock has an open file to itself, which a forked child closes. On Windows only that file may write.
@@ -90,7 +90,7 @@ impl Fs for Disk {
 
     #[cfg(unix)]
     fn allocated(&self, path: &Path) -> io::Result<u64> {
-        // Blocks of 512 bytes, whatever the file system's own are.
+        // `st_blocks` counts 512-byte units, regardless of the file system's block size.
         Ok(std::os::unix::fs::MetadataExt::blocks(&std::fs::metadata(path)?) * 512)
     }
 
@@ -101,7 +101,7 @@ impl Fs for Disk {
                 Component::ParentDir => _ = resolved.pop(),
                 Component::Normal(name) => {
                     resolved.push(name);
-                    // If it does not exist or cannot be read, whoever uses the path gets that error.
+                    // If the path does not exist or is unreadable, the later operation on the path reports the error.
                     resolved = std::fs::canonicalize(&resolved).unwrap_or(resolved);
                 }
                 root => resolved.push(root),
@@ -141,7 +141,7 @@ struct DiskFile {
     _lock: Option<HeldLock>,
 }
 
-/// What the file was opened for: a map cannot ask for more.
+/// The mode in which a file was opened. A memory map of the file cannot have more access than this.
 #[derive(Clone, Copy, Debug)]
 enum Access {
     ReadWrite,
@@ -151,7 +151,7 @@ enum Access {
 /// Opens a file. std sets close-on-exec, and retries when a signal interrupts the call.
 fn open(options: &OpenOptions, path: &Path) -> io::Result<std::fs::File> {
     let file = options.open(path)?;
-    // If the host has closed a standard stream, the file gets that number, and the next log line overwrites its header.
+    // If the application has closed a standard stream, the file gets that number, and the next log line overwrites its header.
     #[cfg(unix)]
     let file = renumber_from(file, 3)?;
     Ok(file)
@@ -208,7 +208,7 @@ impl File for DiskFile {
         if range.is_empty() {
             return Ok(());
         }
-        // Blocks first, the length after them: a full disk then leaves the file as it was.
+        // Allocate the blocks before extending the file, so that a full disk leaves the length unchanged.
         let has_blocks = has_allocated(&self.file, &range)?;
         let len = self.len()?;
         if len < range.end {
@@ -239,7 +239,7 @@ impl File for DiskFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        // The kernel reports a write error once per open file, so a child must not take it from its parent.
+        // The kernel reports a write error once per open file, so a forked child must not consume its parent's error.
         self.owner.check_current()?;
         // fdatasync on Linux, F_FULLFSYNC on Apple's systems, FlushFileBuffers on Windows.
         self.file.sync_data()
@@ -247,7 +247,7 @@ impl File for DiskFile {
 
     #[cfg(target_os = "linux")]
     fn next_data(&self, at: u64) -> io::Result<Option<u64>> {
-        // The file's own position moves, which nobody uses.
+        // This moves the file cursor, which is harmless because all I/O is positional.
         match rustix::fs::seek(&self.file, rustix::fs::SeekFrom::Data(at)) {
             Ok(place) => Ok(Some(place)),
             Err(rustix::io::Errno::NXIO) => Ok(None),
@@ -278,9 +278,10 @@ impl File for DiskFile {
     }
 
     fn map(&self, len: usize) -> io::Result<Region> {
-        // A load from a page behind the end is a signal, not an error; this is the last place to say no.
+        // Reading a mapped page beyond the end of the file raises SIGBUS, so reject such a map while an error is
+        // possible.
         if self.len()? < len as u64 {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "a map must lie within its file"));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "cannot map beyond the end of the file"));
         }
         if matches!(self.access, Access::ReadOnly) && self.lacks_room_to_read_holes() {
             return self.copy_to_memory(len);
@@ -304,13 +305,13 @@ impl DiskFile {
         Self { file, access, owner: Process::current(), _lock: None }
     }
 
-    /// Gives blocks to a range within the file where the system has no call for it.
+    /// Allocates blocks for a range within the file by writing, on systems that have no `fallocate`.
     ///
-    /// A block that reads as anything but zeros was written once and has its place. One that reads as zeros may
-    /// be a hole, and zeros are written over it: the same bytes, so nothing is lost as long as nobody writes into
-    /// the range meanwhile, which the trait demands. Asking the file system for its holes instead would trust
-    /// the very systems that could not allocate. Block by block, since a file filled by large writes is kept in
-    /// large pages, and every small store then dirties all of one.
+    /// A block with any nonzero byte is already allocated. A block that reads as zeros may be a hole, so it is
+    /// overwritten with zeros. That loses no data, because the trait forbids concurrent writes to the range. The
+    /// function does not query the file system for holes, since one that cannot allocate may not report them reliably
+    /// either. It writes one block at a time: large writes create large page-cache folios, and each later small write
+    /// would dirty a whole folio.
     fn allocate_by_writing(&self, range: Range<u64>) -> io::Result<()> {
         self.for_each_block(range, |at, block| {
             let read = self.read_at(block, at)?;
@@ -376,7 +377,8 @@ impl DiskFile {
         Ok(())
     }
 
-    /// Calls `f` with the position of every block of the range and a buffer of the length that the range has there.
+    /// Calls `f` for each block that overlaps the range, with the position of the overlap and a scratch buffer of its
+    /// length.
     fn for_each_block(&self, range: Range<u64>, mut f: impl FnMut(u64, &mut [u8]) -> io::Result<()>) -> io::Result<()> {
         let mut buf = [0; BLOCK_BYTES];
         let mut at = range.start;
@@ -389,10 +391,11 @@ impl DiskFile {
     }
 }
 
-/// Bytes handled at a time where a range is written by hand: a page of memory on most machines.
+/// The chunk size for allocating or zeroing a range by writing. It is the page size of most machines.
 const BLOCK_BYTES: usize = 4096;
 
-/// Allocates blocks without moving the end of the file; false if this system or file system cannot.
+/// Allocates blocks without changing the file's length. Returns false if the platform or file system does not support
+/// it.
 #[cfg(target_os = "linux")]
 fn has_allocated(file: &std::fs::File, range: &Range<u64>) -> io::Result<bool> {
     fallocate(file, rustix::fs::FallocateFlags::KEEP_SIZE, range)
@@ -419,13 +422,13 @@ fn punch_hole(_: &std::fs::File, _: &Range<u64>) -> io::Result<bool> {
     Ok(false)
 }
 
-/// What a file system does with a store into allocated space.
+/// The type of a file system, classified by whether a write to allocated space can need more space.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only Linux is asked"))]
+#[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "the file system type is detected only on Linux"))]
 enum FileSystem {
-    /// ext2, ext3 and ext4 overwrite in place.
+    /// ext2, ext3 or ext4, which overwrite blocks in place.
     Ext,
-    /// Allocated pages are the storage.
+    /// tmpfs, where an allocated page is the storage itself.
     Tmpfs,
     /// A store may need a new block. btrfs, ZFS, bcachefs and F2FS never overwrite in place. XFS does not once a block
     /// is shared, which a plain `cp` of the directory can cause at any time. overlayfs, FUSE and network file systems
@@ -466,7 +469,7 @@ fn fallocate(file: &std::fs::File, mode: rustix::fs::FallocateFlags, range: &Ran
     use rustix::io::Errno;
     match rustix::io::retry_on_intr(|| rustix::fs::fallocate(file, mode, range.start, range.end - range.start)) {
         Ok(()) => Ok(true),
-        // ENOSYS: a kernel, or a sandbox that plays one, without the call.
+        // ENOSYS: the kernel, or a sandbox that emulates it, does not implement `fallocate`.
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(false),
         Err(error) => Err(error.into()),
     }
@@ -498,17 +501,17 @@ fn free_space(path: &Path) -> io::Result<u64> {
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
-/// Windows is not asked: a full disk is met where space is allocated.
+/// Reports unlimited space. On Windows, a full disk is detected only when an allocation fails.
 #[cfg(not(unix))]
 fn free_space(_: &Path) -> io::Result<u64> {
     Ok(u64::MAX)
 }
 
-/// The kernel's own number for this boot.
+/// Returns the kernel's ID for the current boot.
 ///
-/// Where there is none (other systems, a sandbox without /proc) it is a number of this process. The store then
-/// takes every earlier process's files for those of an earlier boot and trusts only what was synced: slower to
-/// open, never wrong.
+/// If there is none (other platforms, or a sandbox without /proc), returns a random ID that is fixed for this process.
+/// Recovery then assumes a reboot after every process exit, and trusts only fsynced data. That is slower, but always
+/// safe.
 fn boot_id() -> u128 {
     static OF_THIS_PROCESS: OnceLock<u128> = OnceLock::new();
     // Kept once it is read: reading it needs a file descriptor, and the process may have none left later.
@@ -529,7 +532,7 @@ fn kernel_boot_id() -> Option<u128> {
     None
 }
 
-/// Reads the 32 hexadecimal digits of a UUID.
+/// Parses a UUID of 32 hexadecimal digits. Returns `None` for any other text, and for the nil UUID.
 #[cfg(any(target_os = "linux", test))]
 fn parse_boot_id(text: &str) -> Option<u128> {
     let digits = text.trim().replace('-', "");
@@ -539,8 +542,8 @@ fn parse_boot_id(text: &str) -> Option<u128> {
     u128::from_str_radix(&digits, 16).ok().filter(|id| *id != 0)
 }
 
-/// A number from the keys that std draws from the system for its hash maps: new keys for every call, through
-/// SipHash, which does not give them away.
+/// Returns an unpredictable number, derived from the random keys of std's hash maps. Each call uses new keys, and
+/// SipHash does not reveal them.
 pub(super) fn unguessable() -> u64 {
     std::hash::RandomState::new().hash_one(std::process::id())
 }
@@ -561,14 +564,14 @@ mod tests {
     }
 
     #[test]
-    fn the_disk_does_what_every_file_system_must() {
+    fn disk_passes_the_conformance_checks() {
         let dir = scratch();
         tests::check(&Disk, dir.path());
     }
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn the_kernel_allocates_blocks_as_the_simulator_does() {
+    fn kernel_allocates_blocks_like_the_simulator() {
         for dir in [Some(scratch()), tempfile::tempdir_in("/dev/shm").ok()].into_iter().flatten() {
             tests::check_allocation(&Disk, dir.path());
         }
@@ -592,7 +595,7 @@ mod tests {
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn holes_that_a_tmpfs_has_no_room_for_are_not_read_through_a_map() {
+    fn tmpfs_holes_beyond_free_space_are_not_mapped() {
         let Ok(dir) = tempfile::tempdir_in("/dev/shm") else { return };
         let path = dir.path().join("file");
         let file = create(&path);
@@ -624,7 +627,7 @@ mod tests {
     }
 
     #[test]
-    fn a_map_and_a_write_meet_in_one_cache_where_the_disk_says_so() {
+    fn maps_and_writes_share_a_unified_cache() {
         let dir = scratch();
         if Disk.has_unified_cache() {
             tests::check_unified_cache(&Disk, dir.path());
@@ -633,7 +636,7 @@ mod tests {
 
     #[test]
     #[cfg(unix)]
-    fn a_file_leaves_a_descriptor_that_is_too_low_and_stays_close_on_exec() {
+    fn renumbered_descriptor_stays_close_on_exec() {
         use std::os::fd::AsRawFd;
         let dir = scratch();
         let file = create(&dir.path().join("file")).file;
@@ -644,21 +647,21 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_is_given_back_while_a_child_still_has_the_descriptor() {
+    fn lock_is_released_despite_an_inherited_descriptor() {
         let dir = scratch();
         let path = dir.path().join("lock");
         let file = OpenOptions::new().write(true).create_new(true).open(&path).expect("create");
         let inherited = file.try_clone().expect("a second descriptor of one open file, as after a fork");
         let held = HeldLock::acquire(file, &path).expect("free");
-        assert_eq!(Disk.lock(&path).expect_err("it is held").kind(), io::ErrorKind::WouldBlock);
+        assert_eq!(Disk.lock(&path).expect_err("the lock is held").kind(), io::ErrorKind::WouldBlock);
         drop(held);
-        Disk.lock(&path).expect("it was given back");
+        Disk.lock(&path).expect("the lock was released");
         drop(inherited);
     }
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn allocated_space_is_blocks_and_not_only_length() {
+    fn allocate_reserves_real_blocks() {
         use std::os::unix::fs::MetadataExt;
         let dir = scratch();
         let file = create(&dir.path().join("file"));
@@ -667,14 +670,14 @@ mod tests {
         file.allocate(0..1 << 20).expect("allocate");
         let blocks = file.file.metadata().expect("metadata").blocks();
         assert!(blocks * 512 >= 1 << 20, "1 MiB was allocated and the file has {blocks} sectors");
-        file.allocate(1 << 20..3 << 20).expect("allocate behind the end");
+        file.allocate(1 << 20..3 << 20).expect("allocate beyond the end");
         let blocks = file.file.metadata().expect("metadata").blocks();
         assert!(blocks * 512 >= 3 << 20, "3 MiB were allocated and the file has {blocks} sectors");
     }
 
     #[test]
     #[cfg(unix)]
-    fn space_allocated_by_writing_has_blocks_and_keeps_what_is_there() {
+    fn allocate_by_writing_reserves_blocks_and_keeps_data() {
         use std::os::unix::fs::MetadataExt;
         let dir = scratch();
         let file = create(&dir.path().join("file"));
@@ -691,26 +694,26 @@ mod tests {
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn more_than_the_disk_has_is_refused_as_storage_full_and_changes_nothing() {
-        // A tmpfs refuses at once. A disk would first be filled to its end, under everybody who uses it.
+    fn oversized_allocation_returns_storage_full_and_changes_nothing() {
+        // A tmpfs fails immediately. A real disk would fill up first, which would affect its other users.
         let Ok(dir) = tempfile::tempdir_in("/dev/shm") else { return };
         let file = create(&dir.path().join("file"));
         file.write_at(b"here", 0).expect("write");
-        let refusal = file.allocate(0..1 << 60).expect_err("more than there is");
+        let refusal = file.allocate(0..1 << 60).expect_err("the allocation exceeds the free space");
         assert_eq!(refusal.kind(), io::ErrorKind::StorageFull, "{refusal}");
-        assert!(refusal.raw_os_error().is_some(), "{refusal} has lost its number");
-        assert_eq!(file.len().expect("len"), 4, "the refused allocation moved the end of the file");
+        assert!(refusal.raw_os_error().is_some(), "{refusal} has lost its OS error code");
+        assert_eq!(file.len().expect("len"), 4, "the failed allocation changed the file's length");
     }
 
     #[test]
-    fn the_boot_id_is_the_same_twice_and_never_zero() {
+    fn boot_id_is_stable_and_nonzero() {
         let first = Disk.boot_id().expect("boot_id");
         assert_eq!(first, Disk.boot_id().expect("boot_id"));
         assert_ne!(first, 0);
     }
 
     #[test]
-    fn a_boot_id_is_read_from_a_uuid_and_from_nothing_else() {
+    fn parse_boot_id_accepts_only_a_nonzero_uuid() {
         let id = "01234567-89ab-cdef-0123-456789abcdef\n";
         assert_eq!(parse_boot_id(id), Some(0x0123_4567_89ab_cdef_0123_4567_89ab_cdef));
         for wrong in ["", "x", "0123", "00000000-0000-0000-0000-000000000000", "+1234567-89ab-cdef-0123-456789abcdef"] {

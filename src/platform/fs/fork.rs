@@ -16,13 +16,13 @@ use parking_lot::{Mutex, MutexGuard};
 
 /// The number of forks between the program's start and this process.
 static FORKS: AtomicU64 = AtomicU64::new(0);
-/// The directories that this process or an ancestor has locked. Guards only itself.
+/// The directory locks that this process or an ancestor holds. The mutex protects only this list.
 static LOCKS: Mutex<Vec<Entry>> = Mutex::new(Vec::new());
 
 struct Entry {
     /// The lock file.
     path: PathBuf,
-    /// Tells apart two locks of one path, whose directory was replaced in between.
+    /// An ID that distinguishes two locks on one path, whose directory was replaced in between.
     id: u64,
     /// The descriptor that holds the lock; `None` if the lock is an ancestor's.
     file: Option<std::fs::File>,
@@ -59,7 +59,7 @@ impl Process {
     }
 }
 
-/// Fails if `path` lies in a directory that was locked when this process was forked.
+/// Fails if `path` is in a directory that was locked when this process was forked.
 pub(super) fn check_not_inherited(path: &Path) -> io::Result<()> {
     let covers = |entry: &Entry| entry.file.is_none() && entry.path.parent().is_some_and(|dir| path.starts_with(dir));
     if Process(0).is_current() || !locks()?.iter().any(covers) { Ok(()) } else { Err(inherited()) }

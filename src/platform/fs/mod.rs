@@ -1,18 +1,18 @@
-//! The one door to files: a trait with few, plain operations, which the disk implements and a simulator that can
-//! cut the power between any two of them.
+//! The file system abstraction. All file access goes through the [`Fs`] trait, which has two implementations: the real
+//! [`Disk`], and a simulator that can inject a power loss between any two operations.
 //!
-//! Public so that a program can run its own crash tests on [`Simulated`] through
-//! `Broker::builder().fs(..)`; the trait itself follows the store's needs and may change in any release.
+//! The module is public so that applications can run their own crash tests, by passing [`Simulated`] to
+//! `Broker::builder().fs(..)`. The trait follows the needs of the storage layer and may change in any release.
 //!
-//! What the store relies on, and the simulator therefore takes away wherever it can:
-//! - bytes written are on the medium only once [`File::sync_data`] returned; until then any subset of the
-//!   512-byte sectors may be there, in any order;
-//! - a name (created, renamed, removed) is on the medium only once [`Fs::sync_dir`] returned for its directory;
-//! - a failed sync says nothing about which bytes arrived, and a later success does not take that back;
-//! - a 512-byte sector is written whole or not at all.
+//! The storage layer assumes only the following, and the simulator guarantees no more:
+//! - Written bytes are durable only after [`File::sync_data`] returns. Until then, any subset of the 512-byte sectors
+//!   may have reached the disk, in any order.
+//! - A create, rename or remove is durable only after [`Fs::sync_dir`] returns for its directory.
+//! - After a failed fsync, it is unknown which bytes reached the disk, even if a later fsync succeeds.
+//! - A 512-byte sector is written atomically.
 
 pub(crate) mod fork;
-#[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the door to the disk")]
+#[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this module wraps `std::fs`")]
 pub mod disk;
 pub mod simulated;
 pub(crate) mod replace;
@@ -29,50 +29,53 @@ use std::sync::atomic::AtomicU64;
 pub use disk::Disk;
 pub use simulated::Simulated;
 
-/// A file system, or something that behaves like one.
+/// A real or simulated file system.
 pub trait Fs: Send + Sync + fmt::Debug + 'static {
-    /// Makes a new, empty file for reading and writing; `AlreadyExists` if the name is taken.
+    /// Creates an empty file for reading and writing. Fails with `AlreadyExists` if the path exists.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>>;
-    /// Opens a file that exists for reading and writing.
+    /// Opens an existing file for reading and writing.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>>;
-    /// Opens a file that exists for reading only; its maps are not to be written.
+    /// Opens an existing file for reading only. Memory maps of the file must not be written to.
     fn open_read(&self, path: &Path) -> io::Result<Arc<dyn File>>;
-    /// Gives a file a new name in the same directory, in place of what had that name.
+    /// Renames a file within its directory, replacing any file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Takes a file's name away. Maps of it stay readable on Unix.
+    /// Removes a file. On Unix, existing memory maps of the file stay readable.
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// Makes a directory and those above it; fine if they exist. Those that are made are for their owner alone, where the
-    /// system has such a thing; the others stay as they are.
+    /// Creates a directory and any missing parents. New directories are accessible only to their owner, if the platform
+    /// supports that. Existing directories are not an error, and keep their permissions.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
     /// Removes a directory and everything in it.
     fn remove_dir(&self, path: &Path) -> io::Result<()>;
-    /// The names of the files and directories in a directory, in no order. `NotFound` if there is none.
+    /// Returns the names of a directory's entries, in no particular order. Fails with `NotFound` if the directory is
+    /// missing.
     fn list(&self, path: &Path) -> io::Result<Vec<String>>;
-    /// Makes the names in a directory durable.
+    /// Fsyncs a directory, which makes earlier creates, renames and removes in it durable.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
-    /// Creates `path` if need be and locks it against every other holder, in this process too, until the
-    /// returned file is dropped; `WouldBlock` if it is held. The lock dies with the process.
+    /// Takes an exclusive lock on `path`, creating the file if necessary. Fails with `WouldBlock` if the lock is held,
+    /// even by this process. The lock is released when the returned file is dropped or the process exits.
     fn lock(&self, path: &Path) -> io::Result<Arc<dyn File>>;
-    /// Bytes that may still be allocated on the file system of `path`.
+    /// Returns the number of free bytes on the file system that contains `path`.
     fn free_space(&self, path: &Path) -> io::Result<u64>;
-    /// Bytes that a file takes on the medium: its blocks, where the system says, and else its length.
+    /// Returns the disk space in bytes that a file uses: its allocated blocks if the platform reports them, or else its
+    /// length.
     fn allocated(&self, path: &Path) -> io::Result<u64> {
         self.open_read(path)?.len()
     }
-    /// The same number for as long as the machine has not been restarted; never 0.
+    /// Returns a nonzero ID that stays the same until the machine reboots.
     fn boot_id(&self) -> io::Result<u128>;
-    /// A number nobody can guess; from the seed in the simulator.
+    /// Returns an unpredictable random number. The simulator derives it from its seed instead.
     fn random(&self) -> u64;
     /// Returns an absolute path for `path`, without symbolic links and `..`. Its last components need not exist. The
     /// default returns `path` unchanged, for file systems that have neither links nor a working directory.
     fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
         Ok(path.into())
     }
-    /// Returns how many files the process may have open. The default knows of no limit.
+    /// Returns the maximum number of files that the process may have open. The default returns `None`, meaning no
+    /// limit.
     fn descriptor_limit(&self) -> Option<u64> {
         None
     }
-    /// The whole content of a small file.
+    /// Reads a whole file into memory. Use this only for small files.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let file = self.open_read(path)?;
         let mut bytes = vec![0; usize::try_from(file.len()?).map_err(|_| io::ErrorKind::FileTooLarge)?];
@@ -80,53 +83,55 @@ pub trait Fs: Send + Sync + fmt::Debug + 'static {
         bytes.truncate(read);
         Ok(bytes)
     }
-    /// Whether stores through a map and [`File::write_at`] meet in one page cache, so that both ways of writing
-    /// may be mixed and a sync of the file covers both.
+    /// Returns whether memory maps and [`File::write_at`] share one page cache. If so, both kinds of write may be
+    /// mixed, and an fsync of the file covers both.
     fn has_unified_cache(&self) -> bool;
-    /// Whether the store may run threads of its own on this file system. False in a simulation, where the same
-    /// seed must give the same run: background work is then done in line.
+    /// Returns whether the broker may start background threads when it uses this file system. A deterministic
+    /// simulation returns false, so that a seed always gives the same run; background work then runs inline.
     fn allows_threads(&self) -> bool;
 }
 
 /// An open file. Positions and lengths are in bytes.
-#[expect(clippy::len_without_is_empty, reason = "a length may fail to be had, and nobody asks for emptiness")]
+#[expect(clippy::len_without_is_empty, reason = "`len` is fallible, and no caller needs `is_empty`")]
 pub trait File: Send + Sync + fmt::Debug {
-    /// Length of the file.
+    /// Returns the length of the file in bytes.
     fn len(&self) -> io::Result<u64>;
-    /// Sets the length of a file that nobody has mapped (`ResourceBusy` in the simulator if somebody has); new
-    /// bytes read as zeros and have no blocks yet.
+    /// Truncates or extends the file. New bytes read as zeros and have no blocks allocated. The file must not be
+    /// mapped; the simulator returns `ResourceBusy` if it is.
     fn set_len(&self, len: u64) -> io::Result<()>;
-    /// Reads into `buf` from `at`; returns how many bytes there were before the end of the file.
+    /// Fills `buf` from position `at` and returns the number of bytes read, which is short only at the end of the file.
     fn read_at(&self, buf: &mut [u8], at: u64) -> io::Result<usize>;
     /// Writes all of `bytes` at `at`.
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()>;
-    /// Gives the range blocks on the medium, so that later stores into it cannot run out of space. What it holds
-    /// is unchanged; a file that ends before the range does is made longer by zeros. `StorageFull` if there is no
-    /// room, with nothing changed that a reader could see. Nobody may write into the range meanwhile: where the
-    /// system has no call for it, zeros are written over what reads as zeros.
+    /// Allocates disk blocks for the range, so that later writes to it cannot run out of space. Existing content is
+    /// unchanged, and a shorter file is extended with zeros. If space runs out, fails with `StorageFull` and leaves the
+    /// content and length unchanged.
+    ///
+    /// The range must not be written concurrently, because platforms without `fallocate` overwrite zero blocks with
+    /// zeros.
     fn allocate(&self, range: Range<u64>) -> io::Result<()>;
     /// Makes the range read as zeros. It never allocates a block for a hole, and it may free blocks, so
     /// [`allocate`](Self::allocate) the range again before storing into it. The end of the file stays where it is.
     ///
     /// It needs no free space, except on a copy-on-write file system for a partly covered block that holds data.
     fn zero(&self, range: Range<u64>) -> io::Result<()>;
-    /// Makes all bytes written so far durable, with what is needed to find them again; those stored through a map
-    /// too where [`Fs::has_unified_cache`].
+    /// Makes all bytes written so far durable, with the metadata needed to read them (`fdatasync`). This includes
+    /// writes through a memory map if [`Fs::has_unified_cache`] is true.
     fn sync_data(&self) -> io::Result<()>;
-    /// The first place from `at` on that may hold anything but zeros; `None` if there is none. A guess on the safe
-    /// side: `at` itself is always a right answer.
+    /// Returns the first position at or after `at` that may hold nonzero data, or `None` if only holes follow. The
+    /// result may be conservative: returning `at` is always correct.
     fn next_data(&self, at: u64) -> io::Result<Option<u64>> {
         Ok(Some(at))
     }
-    /// Has the next sync write a range as it reads now, whatever the page cache takes for written already. For a file
-    /// of which nobody knows whether a sync of it failed. Nobody may store into the range meanwhile.
+    /// Marks a range as dirty, so that the next fsync writes its current content even if the page cache considers it
+    /// clean. Use this when an earlier fsync of the file may have failed. The range must not be written concurrently.
     fn write_again(&self, range: Range<u64>) -> io::Result<()>;
-    /// Drops what the page cache knows of the file and is not waiting to be written, so that the next read asks the
-    /// medium. For a file whose last sync failed.
+    /// Evicts the file's clean pages from the page cache, so that the next read comes from the disk. Use this after a
+    /// failed fsync.
     fn forget_cache(&self) -> io::Result<()>;
-    /// Maps the first `len` bytes, which must lie within the file, shared. Stores through the map are part of the
-    /// file only where [`Fs::has_unified_cache`]; loads see every write everywhere. The memory is aligned to
-    /// eight bytes at least.
+    /// Creates a shared memory map of the first `len` bytes, which must be within the file. The map is aligned to at
+    /// least eight bytes. Reads through the map see every write. Writes through the map reach the file only if
+    /// [`Fs::has_unified_cache`] is true.
     fn map(&self, len: usize) -> io::Result<Region>;
     /// Returns the size of the aligned unit, a power of two, that must be [allocated](Self::allocate) completely (or
     /// to the end of the file) before any byte in it is stored through a map. A store that finds no space is not an
@@ -139,18 +144,18 @@ pub trait File: Send + Sync + fmt::Debug {
     }
 }
 
-/// Shared memory that is the content of a file. Only `storage::mmap` touches what it points to.
+/// A shared memory region with the content of a file. Only `storage::mmap` accesses the memory.
 #[derive(Clone, Debug)]
 pub enum Region {
     /// A mapping of the page cache.
     Mapped(Arc<memmap2::MmapRaw>),
-    /// A file that lives in the process's own memory: its content in the machine's byte order, and its length in
-    /// bytes. A box, since it can be had zeroed without being touched.
+    /// A file that is held in process memory: its content as native-endian words, and its length in bytes. The words
+    /// are boxed because a zeroed box can be allocated without touching its pages.
     Memory(Arc<Box<[AtomicU64]>>, usize),
 }
 
 impl Region {
-    /// Where the region begins.
+    /// Returns a pointer to the start of the region.
     pub fn as_ptr(&self) -> *mut u8 {
         match self {
             Self::Mapped(map) => map.as_mut_ptr(),
@@ -158,7 +163,7 @@ impl Region {
         }
     }
 
-    /// Its length in bytes.
+    /// Returns the length of the region in bytes.
     pub fn len(&self) -> usize {
         match self {
             Self::Mapped(map) => map.len(),
@@ -166,13 +171,14 @@ impl Region {
         }
     }
 
-    /// Whether nothing is mapped.
+    /// Returns whether the region has a length of zero.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
 
-/// Whether there is nothing but zeros. Page by page: a comparison of slices is many times as fast as a loop over bytes.
+/// Returns whether all bytes are zero. It compares page-sized slices, which is many times faster than a loop over
+/// bytes.
 pub(crate) fn is_zeros(bytes: &[u8]) -> bool {
     static ZEROS: [u8; 4096] = [0; _];
     bytes.chunks(ZEROS.len()).all(|chunk| ZEROS.starts_with(chunk))

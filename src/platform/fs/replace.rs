@@ -15,8 +15,8 @@ pub(crate) fn replace_file(fs: &dyn Fs, dir: &Path, temporary: &str, path: &Path
     replaced.map_err(|e| Error::io("write", path, e))
 }
 
-/// New content that is fsynced under a temporary name. For callers that must act between the two steps of
-/// [`replace_file`], or know which one failed.
+/// New file content that has been fsynced under a temporary name. Use this to act between the two steps of
+/// [`replace_file`], or to learn which step failed.
 pub(crate) struct StagedFile<'a> {
     fs: &'a dyn Fs,
     dir: &'a Path,

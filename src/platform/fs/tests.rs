@@ -1,5 +1,5 @@
-//! What every file system must do, as one list that the disk and the simulator are both held to: a store that was
-//! proven on the one then runs on the other.
+//! Conformance checks that both the real disk and the simulator must pass, so that storage code tested on the simulator
+//! also works on a disk.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use crate::platform::fs::disk::Disk;
 use crate::platform::fs::{File, Fs, Region};
 
-/// Goes through the list in a directory `root` that exists and is empty.
+/// Runs the basic conformance checks in `root`, which must be an existing empty directory.
 pub(super) fn check(fs: &dyn Fs, root: &Path) {
     names_are_taken_given_and_listed(fs, root);
     directories_are_made_and_removed_whole(fs, root);
@@ -25,7 +25,7 @@ pub(super) fn check(fs: &dyn Fs, root: &Path) {
     assert_eq!(names(fs, root), [""; 0], "a check left something behind");
 }
 
-/// What holds besides on a file system that says it has a unified cache.
+/// Checks that maps and writes see each other, on a file system that reports a unified cache.
 pub(super) fn check_unified_cache(fs: &dyn Fs, root: &Path) {
     let path = root.join("unified");
     let file = fs.create(&path).expect("create");
@@ -104,11 +104,11 @@ fn names_are_taken_given_and_listed(fs: &dyn Fs, root: &Path) {
     assert_eq!(fs.create(&a).expect_err("the name is taken").kind(), ErrorKind::AlreadyExists);
     fs.create(&b).expect("create").write_at(b"bb", 0).expect("write_at");
     assert_eq!(names(fs, root), ["a", "b"]);
-    fs.rename(&a, &b).expect("rename takes the place of what had the name");
+    fs.rename(&a, &b).expect("rename replaces the target");
     fs.rename(&b, &b).expect("rename to the same name");
     assert_eq!(names(fs, root), ["b"]);
     assert_eq!(content(&*fs.open(&b).expect("open")), b"a");
-    file.write_at(b"x", 0).expect("an open file follows its name");
+    file.write_at(b"x", 0).expect("an open file stays writable after a rename");
     assert_eq!(content(&*fs.open_read(&b).expect("open")), b"x");
     fs.sync_dir(root).expect("sync_dir");
     fs.remove(&b).expect("remove");
@@ -120,8 +120,8 @@ fn names_are_taken_given_and_listed(fs: &dyn Fs, root: &Path) {
 
 fn directories_are_made_and_removed_whole(fs: &dyn Fs, root: &Path) {
     let (top, deep) = (root.join("top"), root.join("top/middle/deep"));
-    fs.create_dir(&deep).expect("create_dir makes those above");
-    fs.create_dir(&deep).expect("create_dir is fine with what exists");
+    fs.create_dir(&deep).expect("create_dir creates the parents");
+    fs.create_dir(&deep).expect("create_dir accepts an existing directory");
     fs.create(&deep.join("file")).expect("create");
     fs.create(&top.join("other")).expect("create");
     assert_eq!(names(fs, &top), ["middle", "other"]);
@@ -139,7 +139,7 @@ fn bytes_are_read_as_written(fs: &dyn Fs, root: &Path) {
     let file = fs.create(&path).expect("create");
     assert_eq!(file.len().expect("len"), 0);
     assert_eq!(file.read_at(&mut [1; 4], 0).expect("nothing to read"), 0);
-    // Every way a range can lie across words and pages, against a plain vector.
+    // Cover the ways in which a range can cross word and page boundaries, and compare with a plain vector.
     let mut model = Vec::new();
     for (at, len) in [(0, 1), (1, 7), (8, 8), (3, 30), (4090, 12), (4096, 4096), (10_001, 513), (9_999, 3), (13, 0)] {
         let bytes: Vec<u8> = (0..len).map(|i| (at + i * 7 + 1) as u8).collect();
@@ -154,10 +154,10 @@ fn bytes_are_read_as_written(fs: &dyn Fs, root: &Path) {
         let mut buf = vec![0xee; len];
         let read = file.read_at(&mut buf, at as u64).expect("read_at");
         assert_eq!(&buf[..read], &model[at.min(model.len())..(at + len).min(model.len())], "{len} bytes at {at}");
-        assert!(buf[read..].iter().all(|byte| *byte == 0xee), "the buffer behind the end of the file was written");
+        assert!(buf[read..].iter().all(|byte| *byte == 0xee), "the buffer beyond the end of the file was written");
     }
     file.sync_data().expect("sync_data");
-    assert!(content(&*fs.open(&path).expect("open")) == model, "opened again, the file is another");
+    assert!(content(&*fs.open(&path).expect("open")) == model, "the content differs after reopening");
     fs.remove(&path).expect("remove");
 }
 
@@ -170,7 +170,7 @@ fn lengths_move_both_ways_and_new_bytes_are_zeros(fs: &dyn Fs, root: &Path) {
         file.set_len(len).expect("set_len");
         assert_eq!(file.len().expect("len"), len);
         model.resize(len as usize, 0);
-        assert!(content(&*file) == model, "at a length of {len} what was cut off came back, or more was cut off");
+        assert!(content(&*file) == model, "wrong content after set_len({len})");
     }
     fs.remove(&path).expect("remove");
 }
@@ -182,10 +182,10 @@ fn allocation_keeps_what_is_there(fs: &dyn Fs, root: &Path) {
     file.write_at(b"there", 5_000).expect("write_at");
     file.allocate(0..10_000).expect("allocate");
     file.allocate(77..77).expect("allocate nothing");
-    file.allocate(9_000..12_000).expect("allocate behind the end");
+    file.allocate(9_000..12_000).expect("allocate beyond the end");
     let mut expected = vec![0; 12_000];
     expected[5_000..5_005].copy_from_slice(b"there");
-    assert!(content(&*file) == expected, "allocation changed what is there");
+    assert!(content(&*file) == expected, "allocation changed existing data");
     fs.remove(&path).expect("remove");
 }
 
@@ -207,9 +207,9 @@ fn maps_lie_within_their_file_and_see_writes(fs: &dyn Fs, root: &Path) {
     let path = root.join("map");
     let file = fs.create(&path).expect("create");
     assert!(file.map(0).expect("an empty map").is_empty());
-    file.map(1).expect_err("behind the end");
+    file.map(1).expect_err("beyond the end");
     file.write_at(&[1; 8192], 0).expect("write_at");
-    file.map(8193).expect_err("behind the end");
+    file.map(8193).expect_err("beyond the end");
     let region = file.map(4100).expect("map");
     assert_eq!(region.len(), 4100);
     assert_eq!(region.as_ptr().align_offset(8), 0);
@@ -258,7 +258,7 @@ fn a_lock_has_one_holder_until_it_is_dropped(fs: &dyn Fs, root: &Path) {
     assert_eq!(fs.lock(&path).expect_err("it is held").kind(), ErrorKind::WouldBlock);
     assert_eq!(fs.lock(&path).expect_err("it is still held").kind(), ErrorKind::WouldBlock);
     drop(held);
-    let next = fs.lock(&path).expect("it was let go");
+    let next = fs.lock(&path).expect("the lock was released");
     assert_eq!(content(&*next), b"holder", "locking changed the file");
     drop(next);
     fs.remove(&path).expect("remove");
@@ -277,7 +277,7 @@ fn names(fs: &dyn Fs, path: &Path) -> Vec<String> {
     names
 }
 
-/// The whole file, read in one go.
+/// Reads the whole file with one call.
 fn content(file: &dyn File) -> Vec<u8> {
     let mut bytes = vec![0; file.len().expect("len") as usize + 1];
     let read = file.read_at(&mut bytes, 0).expect("read_at");
@@ -285,7 +285,7 @@ fn content(file: &dyn File) -> Vec<u8> {
     bytes
 }
 
-/// Asserts what a word of the region is.
+/// Asserts that the word at `index` of the region equals `expected`.
 fn assert_word(region: &Region, index: usize, expected: [u8; 8], otherwise: &str) {
     match region {
         // Relaxed: one thread.
@@ -302,7 +302,7 @@ fn assert_word(region: &Region, index: usize, expected: [u8; 8], otherwise: &str
     }
 }
 
-/// Stores a word through the region; false where a test cannot.
+/// Writes a word through the region. Returns false if this platform gives the test no way to do so.
 fn has_stored(region: &Region, index: usize, value: [u8; 8]) -> bool {
     match region {
         // Relaxed: one thread.
@@ -315,7 +315,7 @@ fn has_stored(region: &Region, index: usize, value: [u8; 8]) -> bool {
     true
 }
 
-/// This process's memory as a file, which looks into a mapping without `unsafe`; Linux has one.
+/// Opens this process's memory as a file, so that a test can access a map without `unsafe`. Only Linux supports this.
 fn own_memory() -> Option<Arc<dyn File>> {
     Disk.open(Path::new("/proc/self/mem")).ok()
 }
