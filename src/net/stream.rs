@@ -1,4 +1,4 @@
-//! A connection's bytes, as they are or through TLS.
+//! A connection's byte stream, in plaintext or over TLS.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -15,7 +15,7 @@ use crate::net::security::tls::{ClientAuth, Tls};
 #[cfg(feature = "tls")]
 use crate::net::security::x509_name::subject;
 
-/// What a port's connections go through before anything is said.
+/// The TLS settings of a listener.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Encryption {
     #[cfg(feature = "tls")]
@@ -25,7 +25,7 @@ pub(crate) struct Encryption {
 }
 
 impl Encryption {
-    /// Whether nobody on the way can read or change what is said.
+    /// Returns whether TLS is enabled.
     pub(crate) fn is_on(&self) -> bool {
         #[cfg(feature = "tls")]
         return self.tls.is_some();
@@ -33,7 +33,7 @@ impl Encryption {
         false
     }
 
-    /// Whether nobody comes in who has no certificate.
+    /// Returns whether every client must present a certificate.
     pub(crate) fn knows_clients(&self) -> bool {
         #[cfg(feature = "tls")]
         return self.client_auth == ClientAuth::Required;
@@ -41,10 +41,11 @@ impl Encryption {
         false
     }
 
-    /// Takes a client's connection, and says who it is by its certificate.
+    /// Performs the TLS handshake if TLS is enabled. Returns the stream and the principal from the client's
+    /// certificate, or the anonymous principal if there is none.
     ///
     /// # Errors
-    /// Of the socket, and whatever is no TLS, or none that is taken here: the client was told.
+    /// A socket error, or a failed handshake. In the latter case the client receives a TLS alert.
     pub(crate) async fn accept<'a>(&self, socket: &'a mut TcpStream) -> io::Result<(Stream<'a>, Principal)> {
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
@@ -54,7 +55,7 @@ impl Encryption {
             let principal = match certificate {
                 Some(certificate) => {
                     let name = subject(certificate);
-                    Principal::user(&name.ok_or_else(|| io::Error::other("the certificate's subject is none"))?)
+                    Principal::user(&name.ok_or_else(|| io::Error::other("invalid certificate subject"))?)
                 }
                 None => Principal::anonymous(),
             };
@@ -64,16 +65,16 @@ impl Encryption {
     }
 }
 
-/// One connection.
+/// An accepted connection, in plaintext or over TLS.
 pub(crate) enum Stream<'a> {
     Plain(&'a mut TcpStream),
-    /// Boxed: it is large, and elsewhere most connections are plain.
+    /// Boxed because the TLS state is large and plaintext connections should not pay for it.
     #[cfg(feature = "tls")]
     Tls(Box<TlsStream<&'a mut TcpStream>>),
 }
 
 impl Stream<'_> {
-    /// What lies below.
+    /// Returns the underlying TCP socket.
     pub(crate) fn socket(&self) -> &TcpStream {
         match self {
             Self::Plain(socket) => socket,
@@ -82,8 +83,8 @@ impl Stream<'_> {
         }
     }
 
-    /// Says that nothing more comes, as far as that can be said without waiting: the other side would have to take the
-    /// end for an attack.
+    /// Sends the TLS `close_notify` alert if that is possible without waiting. Without it, the peer treats the close as
+    /// a truncation attack.
     pub(crate) async fn say_goodbye(&mut self) {
         #[cfg(feature = "tls")]
         if let Self::Tls(stream) = self {
@@ -104,7 +105,7 @@ impl Stream<'_> {
     }
 }
 
-/// What can be said and heard over.
+/// A bidirectional async stream, usable as a trait object.
 trait Both: AsyncRead + AsyncWrite + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin> Both for T {}
@@ -128,7 +129,7 @@ impl AsyncWrite for Stream<'_> {
         self.inner().poll_write_vectored(cx, bufs)
     }
 
-    /// Both kinds take several pieces at a time.
+    /// Returns true, because both TCP and TLS streams support vectored writes.
     fn is_write_vectored(&self) -> bool {
         true
     }
@@ -152,7 +153,7 @@ mod tests {
     use crate::net::security::test_ca::Authority;
 
     #[test]
-    fn a_client_is_whom_its_certificate_names() {
+    fn principal_comes_from_client_certificate() {
         let authority = Authority::new("ours");
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, "billing");

@@ -1,6 +1,6 @@
-//! Futures put together: the first of two, one whose panic is its own, and many that end together.
+//! Future combinators (race, cancel, catch a panic) and a set of tasks that are aborted together.
 //!
-//! Always asked in the same order, so that a simulated run with the same seed is the same run.
+//! The combinators always poll in a fixed order, so that a simulation with the same seed is reproducible.
 
 use std::future::{Future, poll_fn};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -12,11 +12,11 @@ use tokio::task::JoinSet;
 
 use crate::platform::sync::plain::Mutex;
 
-/// Somebody's code panicked; the panic hook has said so.
+/// Error for a future that panicked. The panic hook has already reported the panic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Panicked;
 
-/// The output of whichever ends first. `one` is asked first.
+/// Returns the output of the future that completes first. Polls `one` first.
 pub(crate) async fn first<T>(one: impl Future<Output = T>, other: impl Future<Output = T>) -> T {
     let (mut one, mut other) = (pin!(one), pin!(other));
     poll_fn(|cx| match one.as_mut().poll(cx) {
@@ -26,7 +26,7 @@ pub(crate) async fn first<T>(one: impl Future<Output = T>, other: impl Future<Ou
     .await
 }
 
-/// The output of `future`, unless `end` comes first. `future` is asked first.
+/// Returns the output of `future`, or `None` if `end` completes first. Polls `future` first.
 pub(crate) async fn unless<F: Future>(end: impl Future<Output = ()>, future: F) -> Option<F::Output> {
     first(async { Some(future.await) }, async {
         end.await;
@@ -35,13 +35,13 @@ pub(crate) async fn unless<F: Future>(end: impl Future<Output = ()>, future: F) 
     .await
 }
 
-/// The output of `future`, unless it panics: the others have no part in it.
+/// Returns the output of `future`, and turns a panic in it into an error.
 pub(crate) async fn caught<F: Future>(future: F) -> Result<F::Output, Panicked> {
     let mut future = pin!(future);
     poll_fn(|cx| match catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(cx))) {
         Ok(poll) => poll.map(Ok),
         Err(panic) => {
-            // Its destructor might panic in turn.
+            // Leak the payload, because its destructor could panic too.
             std::mem::forget(panic);
             Poll::Ready(Err(Panicked))
         }
@@ -49,16 +49,16 @@ pub(crate) async fn caught<F: Future>(future: F) -> Result<F::Output, Panicked> 
     .await
 }
 
-/// Tasks that any thread may start, and that end with this.
+/// A set of tasks that any thread can spawn into. Dropping the set aborts them.
 #[derive(Debug)]
 pub(crate) struct Tasks {
     handle: Handle,
-    /// Guards only itself.
+    /// Leaf lock: no other lock is taken while it is held.
     running: Mutex<JoinSet<()>>,
 }
 
 impl Tasks {
-    /// None yet, on the current runtime.
+    /// Creates an empty set that spawns on the current runtime.
     pub(crate) fn new() -> Self {
         Self { handle: Handle::current(), running: Mutex::default() }
     }
@@ -73,7 +73,7 @@ impl Tasks {
         self.running.lock().is_empty()
     }
 
-    /// Has each end at its next `await`.
+    /// Aborts every task at its next `await`.
     pub(crate) fn abort(&self) {
         *self.running.lock() = JoinSet::new();
     }

@@ -1,4 +1,4 @@
-//! A cluster as its clients see it.
+//! Client calls that describe a cluster and remove its nodes.
 
 use std::collections::BTreeMap;
 
@@ -13,38 +13,38 @@ use crate::kafka::protocol::messages::metadata::{
     DescribeClusterRequest, DescribeClusterResponse, UnregisterBrokerRequest, UnregisterBrokerResponse,
 };
 
-/// A broker that is alone, or a cluster.
+/// The ID and nodes of a cluster, or of a standalone broker.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterListing {
-    /// What no other cluster is called, as [`ClusterStatus`](crate::ClusterStatus) has it.
+    /// The cluster's unique ID, in the same format as in [`ClusterStatus`](crate::ClusterStatus).
     pub id: String,
-    /// The nodes that clients are told of, by their numbers.
+    /// The nodes in the cluster's metadata, sorted by ID.
     pub nodes: Vec<ClusterNode>,
 }
 
-/// A node that clients are told of.
+/// One node in a cluster's metadata.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterNode {
-    /// Its number, which no other node ever has.
+    /// The node's ID. IDs are never reused.
     pub id: i32,
-    /// What it calls itself, if it has said so.
+    /// The node's name, if it has one.
     pub name: Option<String>,
-    /// Where clients reach it.
+    /// The address at which clients reach the node.
     pub address: String,
-    /// Whether it answers.
+    /// Whether the node responded to a probe from this client.
     pub is_up: bool,
-    /// How many partitions it leads.
+    /// Number of partitions that the node leads.
     pub leads: usize,
-    /// Of how many it has a replica that votes.
+    /// Number of partitions for which the node has a voting replica.
     pub replicas: usize,
-    /// How many of those are in sync.
+    /// Number of the node's replicas that are in sync.
     pub in_sync: usize,
-    /// Whether it coordinates groups and transactions.
+    /// Whether the node is the group and transaction coordinator.
     pub is_coordinator: bool,
 }
 
 impl Client {
-    /// The nodes that the broker tells of: itself alone, or those of its cluster.
+    /// Returns the nodes of the broker's cluster. A standalone broker lists only itself.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -54,7 +54,7 @@ impl Client {
         let leaders: Vec<i32> = self.topics.values().flat_map(|topic| &topic.leaders).copied().collect();
         let answer = self.ask(None, &DescribeClusterRequest::default(), 0)?;
         let told: DescribeClusterResponse<'_> = answer.read()?;
-        ClientError::check(told.error_code, told.error_message.as_deref(), || "asking for the cluster".into())?;
+        ClientError::check(told.error_code, told.error_message.as_deref(), || "describing the cluster".into())?;
         let mut nodes = Vec::new();
         for broker in &told.brokers {
             let id = broker.broker_id;
@@ -74,29 +74,29 @@ impl Client {
         Ok(ClusterListing { id: in_hex(&told.cluster_id), nodes })
     }
 
-    /// Refuses a broker that is alone, which would answer `acks=all` when its one disk has the records. Only the nodes of
-    /// a cluster have names.
+    /// Fails if the broker is standalone, because it would acknowledge `acks=all` with only one copy on disk. Cluster
+    /// nodes are recognized by their names, which they report as their rack.
     pub(super) fn check_cluster(&mut self) -> Result<(), ClientError> {
         if !self.is_cluster {
             let answer = self.ask(None, &DescribeClusterRequest::default(), 0)?;
             let told: DescribeClusterResponse<'_> = answer.read()?;
-            ClientError::check(told.error_code, told.error_message.as_deref(), || "asking for the cluster".into())?;
+            ClientError::check(told.error_code, told.error_message.as_deref(), || "describing the cluster".into())?;
             self.is_cluster = told.brokers.iter().any(|broker| broker.rack.is_some());
         }
         if self.is_cluster {
             return Ok(());
         }
-        let reason = "the broker is in no cluster; `--acks synced` is the most that one disk gives";
+        let reason = "the broker is not in a cluster; use `--acks synced`, the strongest level for one broker";
         ClientError::check(error_code::INVALID_REQUIRED_ACKS, Some(reason), || {
             "sending with `--acks replicated`".into()
         })
     }
 
-    /// Has a node leave its cluster for good: first others take over what it has. It may be gone already. From here on
-    /// another node is asked, which knows when it is done.
+    /// Starts removing a node from its cluster permanently. Other nodes take over its replicas first. The node may
+    /// already be down. The client switches to another node, which can report when the removal is complete.
     ///
     /// # Errors
-    /// [`ClientError`], also for the last node that stays.
+    /// [`ClientError`], including for the last remaining node.
     pub fn dismiss(&mut self, node: i32) -> Result<(), ClientError> {
         let others: BTreeMap<i32, String> =
             self.nodes.iter().filter(|(id, _)| **id != node).map(|(id, at)| (*id, at.clone())).collect();
@@ -105,10 +105,10 @@ impl Client {
         }
         let answer = self.ask(None, &UnregisterBrokerRequest { broker_id: node, ..Default::default() }, 0)?;
         let told: UnregisterBrokerResponse<'_> = answer.read()?;
-        ClientError::check(told.error_code, told.error_message.as_deref(), || format!("node {node} stays"))
+        ClientError::check(told.error_code, told.error_message.as_deref(), || format!("cannot remove node {node}"))
     }
 
-    /// Whether clients are told of a node.
+    /// Returns whether the cluster's metadata still lists `node`.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -117,15 +117,16 @@ impl Client {
         Ok(self.nodes.contains_key(&node))
     }
 
-    /// Whether a node is there.
+    /// Returns whether `node` responds to a probe.
     pub(super) fn answers(&self, node: i32) -> bool {
-        // A lone broker may call itself by a name that leads to it only from elsewhere.
+        // A standalone broker's advertised address may be unreachable from here, so use the bootstrap address.
         let address = self.nodes.get(&node).filter(|_| self.nodes.len() > 1);
         self.check_there(address.unwrap_or(&self.seed)).is_ok()
     }
 }
 
-/// 128 bits as this crate writes them, where Kafka has them in base64. What is none of that stays as it is.
+/// Converts a cluster ID from Kafka's base64 to this crate's hex format. An ID that is not 128 bits of base64 is
+/// returned unchanged.
 fn in_hex(id: &str) -> String {
     let bits = URL_SAFE_NO_PAD.decode(id).ok().and_then(|bytes| <[u8; 16]>::try_from(bytes).ok());
     bits.map_or_else(|| id.into(), |bits| format!("{:032x}", u128::from_be_bytes(bits)))

@@ -1,4 +1,4 @@
-//! One connection to a broker: a request goes out, and its answer is waited for.
+//! A blocking connection to one broker, and the client's error types.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -10,94 +10,96 @@ use crate::kafka::protocol::messages::header::{read_response, request_frame};
 use crate::kafka::protocol::wire::{Message, Reader};
 use crate::platform::time::Deadline;
 
-/// What brokers call this client.
+/// The `client.id` that this client sends.
 const CLIENT_ID: &str = "headwater";
-/// With what TLS begins where it is not spoken to, behind which stands its version, 3.x. No answer is that long.
+/// TLS record types. A response that starts with one of them and the version byte 3 comes from a TLS listener, because
+/// no Kafka response has such a large length prefix.
 const TLS_ALERT: u8 = 21;
 const TLS_HANDSHAKE: u8 = 22;
 
-/// Bytes to a broker and back: a socket, or what is wrapped around one.
+/// A byte stream to a broker: a socket, or a wrapper such as TLS.
 pub trait Stream: Read + Write + Send {}
 
 impl<S: Read + Write + Send> Stream for S {}
 
-/// Why a broker could not be asked, or what it said to it.
+/// An error from a request to a broker.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientError {
-    /// There is no connection, or it broke.
+    /// The connection could not be opened, or it broke.
     #[error("the connection to {address} failed: {source}")]
     Io {
-        /// Where to.
+        /// The broker's address.
         address: String,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// Something answers, in a way that is not understood.
-    #[error("{address} does not answer as a broker does: {what}")]
+    /// The peer sent a response that this client cannot understand.
+    #[error("unexpected response from {address}: {what}")]
     Strange {
-        /// Who.
+        /// The peer's address.
         address: String,
-        /// What was wrong with it.
+        /// The problem with the response.
         what: String,
     },
-    /// It is secured in another way than it was spoken to.
+    /// The client's TLS or SASL settings do not match the broker's.
     #[error("{address} {mismatch}")]
     Mismatch {
-        /// Who.
+        /// The broker's address.
         address: String,
-        /// In which way.
+        /// The setting that does not match.
         mismatch: Mismatch,
     },
-    /// The broker refused.
+    /// The broker rejected the request.
     #[error("{what}: {reason}")]
     Refused {
-        /// What it refused, or what it was about.
+        /// The operation or resource that the error is about.
         what: String,
-        /// The reason by its number.
+        /// The Kafka error code.
         code: ErrorCode,
-        /// The reason in words.
+        /// The error message.
         reason: String,
     },
 }
 
-/// What a broker expects of its clients, or they of it, that is not so. Inside of an [`io::Error`] it comes from whoever
-/// reaches the address.
+/// A mismatch between the security settings of client and broker. A [`Dial`](super::Dial) function reports one by
+/// wrapping it in an [`io::Error`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Mismatch {
-    /// TLS, which was not spoken.
-    #[error("does not answer in the clear, as a port with TLS does")]
+    /// The broker appears to require TLS, but the client used plaintext.
+    #[error("did not respond to a plaintext request and probably requires TLS")]
     WantsTls,
-    /// No TLS, which was.
-    #[error("does not speak TLS")]
+    /// The client used TLS, but the broker does not.
+    #[error("does not use TLS")]
     SpeaksNoTls,
-    /// Another certificate of the broker's.
-    #[error("shows a certificate that is not believed: {why}")]
+    /// The client does not trust the broker's certificate.
+    #[error("presented an untrusted certificate: {why}")]
     Certificate {
-        /// What is wrong with it.
+        /// The reason why verification failed.
         why: String,
     },
-    /// Another certificate of the client's, or one at all.
-    #[error("lets nobody in without a certificate that it believes")]
+    /// The broker requires a trusted client certificate, and the client has none.
+    #[error("requires a client certificate signed by a CA that it trusts")]
     WantsCertificate,
-    /// A login.
-    #[error("answers nobody who has not logged in")]
+    /// The broker requires a SASL login, but the client has no credentials.
+    #[error("requires a SASL login")]
     WantsLogin,
-    /// No login.
-    #[error("has nobody log in")]
+    /// The client tried to log in, but the broker does not use SASL.
+    #[error("does not use SASL logins")]
     KnowsNoLogins,
-    /// Another way to log in.
-    #[error("has other ways to log in: {known}")]
+    /// The broker does not support the client's SASL mechanism.
+    #[error("supports only these SASL mechanisms: {known}")]
     Mechanism {
-        /// Those that it has, by Kafka's names.
+        /// The mechanisms that the broker supports, by their Kafka names.
         known: String,
     },
 }
 
 impl ClientError {
-    /// Whether the same may succeed a little later, or at another node: one has ended, or another one leads or coordinates
-    /// now. So it is only of what has succeeded before.
+    /// Returns whether a retry may succeed later or on another node, for example after a node failure or a change of
+    /// leader or coordinator. Use it only after an earlier request has succeeded, because configuration errors look the
+    /// same.
     pub fn may_pass(&self) -> bool {
         match self {
             Self::Io { .. } | Self::Mismatch { .. } => true,
@@ -109,7 +111,7 @@ impl ClientError {
                     | error_code::COORDINATOR_LOAD_IN_PROGRESS
                     | error_code::NOT_COORDINATOR
                     | error_code::REQUEST_TIMED_OUT
-                    // Another node coordinates now, which has never heard of the group's members.
+                    // A new coordinator does not know the group's members.
                     | error_code::ILLEGAL_GENERATION
                     | error_code::UNKNOWN_MEMBER_ID
                     | error_code::FENCED_MEMBER_EPOCH
@@ -123,15 +125,17 @@ impl ClientError {
         let address = address.into();
         match source.downcast() {
             Ok(mismatch) => Self::Mismatch { address, mismatch },
-            // So the system says that the time is up.
-            Err(source) if source.kind() == io::ErrorKind::WouldBlock => {
-                Self::Io { address, source: io::Error::new(io::ErrorKind::TimedOut, "there was no answer in time") }
-            }
+            // A socket timeout is reported as `WouldBlock`.
+            Err(source) if source.kind() == io::ErrorKind::WouldBlock => Self::Io {
+                address,
+                source: io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for a response"),
+            },
             Err(source) => Self::Io { address, source },
         }
     }
 
-    /// Takes a connection that has ended without an answer for what it most probably means.
+    /// Converts a connection that closed without a response into `mismatch`, its most likely cause. Other errors are
+    /// unchanged.
     pub(super) fn or_mismatch(self, mismatch: Mismatch) -> Self {
         use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
         match self {
@@ -144,7 +148,7 @@ impl ClientError {
         }
     }
 
-    /// Takes a broker's error code: 0 is none. `what` says what it is about.
+    /// Converts a Kafka error code into a result. `what` describes the operation or resource for the error message.
     pub(super) fn check(code: i16, reason: Option<&str>, what: impl FnOnce() -> String) -> Result<(), Self> {
         if code == error_code::NONE {
             return Ok(());
@@ -152,66 +156,70 @@ impl ClientError {
         let said = reason.filter(|reason| !reason.is_empty()).map(Into::into);
         let reason = said.or_else(|| words(code).map(Into::into));
         let code = ErrorCode(code);
-        Err(Self::Refused { what: what(), code, reason: reason.unwrap_or_else(|| format!("the broker says {code}")) })
+        Err(Self::Refused {
+            what: what(),
+            code,
+            reason: reason.unwrap_or_else(|| format!("the broker returned {code}")),
+        })
     }
 }
 
-/// What a person is told where the broker sends a number only.
+/// Returns a message for an error code that the broker sent without one.
 fn words(code: i16) -> Option<&'static str> {
     Some(match code {
         error_code::UNKNOWN_TOPIC_OR_PARTITION | error_code::UNKNOWN_TOPIC_ID => "there is no such topic or partition",
-        error_code::OFFSET_OUT_OF_RANGE => "the log does not have that offset, or no longer",
+        error_code::OFFSET_OUT_OF_RANGE => "the offset is out of range",
         error_code::MESSAGE_TOO_LARGE => "a record is larger than max.message.bytes of its topic",
         error_code::GROUP_ID_NOT_FOUND => "there is no such group",
         error_code::NON_EMPTY_GROUP | error_code::UNKNOWN_MEMBER_ID => "the group has members; close them first",
-        error_code::FENCED_MEMBER_EPOCH => "the group has given this member's partitions to others",
+        error_code::FENCED_MEMBER_EPOCH => "this member was fenced and its partitions were reassigned",
         error_code::KAFKA_STORAGE_ERROR => "the broker's disk failed, or is full",
-        error_code::INVALID_TOPIC_EXCEPTION => "that is no name for a topic",
+        error_code::INVALID_TOPIC_EXCEPTION => "invalid topic name",
         _ => return None,
     })
 }
 
-/// A connection.
+/// A blocking connection to one broker.
 pub(super) struct Link {
     address: String,
     stream: Box<dyn Stream>,
-    /// The id of the last request.
+    /// The correlation ID of the last request.
     last: i32,
-    /// What the broker has of each API.
+    /// The version range that the broker supports for each API key.
     versions: BTreeMap<i16, RangeInclusive<i16>>,
     pub(super) access: Access,
 }
 
-/// How far the client has come in being answered.
+/// The authentication state of a connection, as the client sees it.
 #[derive(Clone, Copy)]
 pub(super) enum Access {
-    /// Nobody has had to log in, as far as is known.
+    /// No request after ApiVersions has been sent, so it is unknown whether a login is required.
     Untried,
     Answered,
-    /// Until then it is logged in.
+    /// The client is logged in, and must re-authenticate at this deadline.
     Until(Deadline),
 }
 
 impl Link {
-    /// Asks first of all what the broker can do.
+    /// Wraps `stream` and requests the broker's API versions.
     ///
     /// # Errors
-    /// As [`ask`](Self::ask).
+    /// As [`request`](Self::request).
     pub(super) fn new(address: &str, stream: Box<dyn Stream>) -> Result<Self, ClientError> {
         let (versions, access) = (BTreeMap::new(), Access::Untried);
         let mut link = Self { address: address.into(), stream, last: 0, versions, access };
         let answer = link.exchange(&ApiVersionsRequest::default(), 0);
         let answer = answer.map_err(|error| error.or_mismatch(Mismatch::WantsTls))?;
         let response: ApiVersionsResponse<'_> = answer.read()?;
-        ClientError::check(response.error_code, None, || format!("asking {address} what it can do"))?;
+        ClientError::check(response.error_code, None, || format!("requesting API versions from {address}"))?;
         link.versions = response.api_keys.iter().map(|api| (api.api_key, api.min_version..=api.max_version)).collect();
         Ok(link)
     }
 
-    /// Sends a request and waits for the answer.
+    /// Sends a request in the newest version up to `highest` that the broker supports, and waits for the response.
     ///
     /// # Errors
-    /// [`ClientError::Io`]; [`ClientError::Strange`] also where the broker has no version of the API that is known here.
+    /// [`ClientError::Io`], or [`ClientError::Strange`] if client and broker have no version of the API in common.
     pub(super) fn ask<'a, Q: Message<'a>>(&mut self, request: &Q, highest: i16) -> Result<Answer, ClientError> {
         let theirs = self.versions.get(&Q::KEY);
         let common = theirs.map(|theirs| (highest.min(*theirs.end()), theirs));
@@ -220,7 +228,7 @@ impl Link {
             None => Err(ClientError::Strange {
                 address: self.address.clone(),
                 what: format!(
-                    "it has {theirs:?} of API {}, where {:?} would do",
+                    "the broker supports versions {theirs:?} of API {}, but this client needs one of {:?}",
                     Q::KEY,
                     *Q::VERSIONS.start()..=highest
                 ),
@@ -244,38 +252,38 @@ impl Link {
         }
         let length = u32::from_be_bytes(length).into();
         let mut bytes = Vec::new();
-        // Memory follows what has come, not what was announced.
+        // Grow the buffer as data arrives, instead of trusting the length prefix.
         let come = Read::by_ref(&mut self.stream).take(length).read_to_end(&mut bytes)?;
         if come as u64 == length { Ok(bytes) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
     }
 }
 
-/// An answer that was not read yet.
+/// A response that has been received but not decoded.
 pub(super) struct Answer {
     address: String,
-    /// The id of the request.
+    /// The correlation ID of the request.
     to: i32,
     version: i16,
     bytes: Vec<u8>,
 }
 
 impl Answer {
-    /// Reads it.
+    /// Decodes the response and checks its correlation ID.
     ///
     /// # Errors
     /// [`ClientError::Strange`].
     pub(super) fn read<'a, A: Message<'a>>(&'a self) -> Result<A, ClientError> {
         let (to, answer) =
             read_response(&mut Reader::new(&self.bytes), self.version).map_err(|e| self.strange(e.to_string()))?;
-        if to == self.to { Ok(answer) } else { Err(self.strange(format!("it answers request {to}, not {}", self.to))) }
+        if to == self.to { Ok(answer) } else { Err(self.strange(format!("correlation ID {to}, expected {}", self.to))) }
     }
 
-    /// Says that its sender is secured in another way.
+    /// Creates an error for a security mismatch with the broker that sent this response.
     pub(super) fn mismatch(&self, mismatch: Mismatch) -> ClientError {
         ClientError::Mismatch { address: self.address.clone(), mismatch }
     }
 
-    /// Says what is wrong with it.
+    /// Creates an error that describes a problem with this response.
     pub(super) fn strange(&self, what: String) -> ClientError {
         ClientError::Strange { address: self.address.clone(), what }
     }

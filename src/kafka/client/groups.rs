@@ -1,4 +1,4 @@
-//! Groups as a client sees them from outside, and sets them to another place.
+//! Client calls that list, describe, reset and delete consumer groups.
 
 use super::Client;
 use super::connection::ClientError;
@@ -18,13 +18,13 @@ use crate::kafka::protocol::messages::groups::{FindCoordinatorRequest, FindCoord
 use crate::kafka::protocol::wire::{Field, Reader, WireError};
 
 impl Client {
-    /// All groups, by name.
+    /// Returns all groups, sorted by name.
     ///
     /// # Errors
     /// [`ClientError`].
     pub fn groups(&mut self) -> Result<Vec<GroupListing>, ClientError> {
         let nodes: Vec<i32> = self.nodes.keys().copied().collect();
-        // Those that are gone coordinate no groups any more.
+        // Skip unreachable nodes: they no longer coordinate any group.
         let there: Vec<i32> = nodes.iter().copied().filter(|node| nodes.len() == 1 || self.answers(*node)).collect();
         let mut listed = Vec::new();
         for node in there {
@@ -40,7 +40,7 @@ impl Client {
         Ok(listed)
     }
 
-    /// Who reads for a group. One that nobody knows is empty.
+    /// Returns the members of a group. An unknown group has none.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -75,7 +75,7 @@ impl Client {
         Ok(described)
     }
 
-    /// What a group has committed, by topic and partition.
+    /// Returns a group's committed offsets, sorted by topic and partition.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -101,7 +101,7 @@ impl Client {
         Ok(committed)
     }
 
-    /// Sets a group that nobody reads for to other places.
+    /// Sets the committed offsets of a group that has no members.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -109,7 +109,7 @@ impl Client {
         self.commit_as(group, ("", -1), places)
     }
 
-    /// Commits for a member, which is its id and epoch, or for nobody.
+    /// Commits offsets with a member ID and epoch. An empty ID with epoch -1 commits from outside the group.
     pub(super) fn commit_as(
         &mut self,
         group: &str,
@@ -145,7 +145,7 @@ impl Client {
         Ok(())
     }
 
-    /// Forgets a group that nobody reads for.
+    /// Deletes a group that has no members, with its committed offsets.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -160,13 +160,13 @@ impl Client {
         response.results.iter().try_for_each(gone)
     }
 
-    /// The node that looks after a group.
+    /// Returns the node ID of a group's coordinator.
     pub(super) fn coordinator(&mut self, group: &str) -> Result<i32, ClientError> {
         let request = FindCoordinatorRequest { coordinator_keys: vec![group.into()], ..Default::default() };
         let answer = self.ask(None, &request, 4)?;
         let response: FindCoordinatorResponse<'_> = answer.read()?;
         let coordinator = response.coordinators.first();
-        let coordinator = coordinator.ok_or_else(|| answer.strange(format!("nobody looks after group {group}")))?;
+        let coordinator = coordinator.ok_or_else(|| answer.strange(format!("no coordinator for group {group}")))?;
         let reason = coordinator.error_message.as_deref();
         ClientError::check(coordinator.error_code, reason, || format!("group {group}"))?;
         Ok(coordinator.node_id)
@@ -179,7 +179,7 @@ fn member(described: &DescribedGroupMember<'_>) -> Result<GroupMember, WireError
         let mut reader = Reader::new(&described.member_assignment);
         let version = reader.i16()?;
         for topic in ConsumerProtocolAssignment::read_field(&mut reader, version)?.assigned_partitions {
-            // A name that is none here has no partitions here.
+            // Skip topics whose names are invalid in Headwater.
             let Ok(name) = TopicName::new(&topic.topic) else { continue };
             let place = |partition: &i32| TopicPartition { topic: name.clone(), partition: partition.cast_unsigned() };
             partitions.extend(topic.partitions.iter().map(place));

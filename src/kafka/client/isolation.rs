@@ -1,4 +1,5 @@
-//! The client's part of `read_committed`: the broker sends aborted batches too, and says which they are.
+//! The client side of `read_committed`: the broker also sends aborted batches, with a list that the client uses to skip
+//! them.
 
 use std::collections::BTreeSet;
 
@@ -52,16 +53,16 @@ impl Client {
     }
 }
 
-/// Returns the level as Fetch and ListOffsets have it.
+/// Returns the isolation level's code in Fetch and ListOffsets requests.
 pub(super) fn wire_value(level: IsolationLevel) -> i8 {
     i8::from(level == IsolationLevel::ReadCommitted)
 }
 
 /// The aborted transactions in one partition of a Fetch response.
 pub(super) struct AbortedBatches {
-    /// The first offset and producer id of those that have not begun yet.
+    /// The first offset and producer ID of each aborted transaction that the scan has not reached yet.
     ahead: BTreeSet<(i64, i64)>,
-    /// The producers that are between such a first offset and their abort marker.
+    /// The producers whose aborted transaction has started and whose abort marker has not been seen yet.
     producers: BTreeSet<i64>,
 }
 

@@ -1,4 +1,4 @@
-//! A member of a group, by the protocol of KIP-848: it says now and then that it lives, and hears what it is to read.
+//! Group membership with the KIP-848 consumer protocol: the member sends heartbeats and receives its assignment.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -12,46 +12,49 @@ use crate::kafka::protocol::messages::groups::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, TopicPartitions,
 };
 
-/// How long the group waits for this member to give something up, in ms.
+/// The rebalance timeout: how long the coordinator waits for this member to revoke partitions, in milliseconds.
 const REBALANCE_MS: i32 = 60_000;
-/// The epoch of a member that leaves.
+/// The member epoch that tells the coordinator that the member is leaving.
 const LEAVES: i32 = -1;
 
-/// A consumer that reads for a group. It must [beat](Client::beat) as often as it is told to.
+/// The state of one consumer group member. The caller must send a [heartbeat](Client::beat) at every
+/// [interval](Self::interval).
 #[derive(Clone, Debug)]
 pub struct Member {
     group: String,
     topics: Vec<TopicName>,
     id: String,
-    /// 0 until it has joined.
+    /// The member epoch, or 0 before the member has joined.
     epoch: i32,
-    /// What it reads.
+    /// The partitions assigned to this member.
     owned: Vec<TopicPartition>,
-    /// Whether the group knows that.
+    /// Whether the current assignment has been acknowledged to the coordinator.
     is_told: bool,
-    /// How long until the next beat.
+    /// The heartbeat interval that the coordinator has set.
     interval: Duration,
 }
 
 impl Member {
-    /// A member that has yet to join, with its first beat.
+    /// Creates a member that joins the group with its first heartbeat.
     pub fn new(group: &str, topics: Vec<TopicName>) -> Self {
         let (id, owned, interval) = (String::new(), Vec::new(), Duration::ZERO);
         Self { group: group.into(), topics, id, epoch: 0, owned, is_told: false, interval }
     }
 
-    /// How long it may wait before it beats again.
+    /// Returns the maximum time to wait before the next heartbeat.
     pub fn interval(&self) -> Duration {
         self.interval
     }
 }
 
 impl Client {
-    /// Says that a member lives. What it is to read from now on, if that has changed: it gives up what is not among it.
+    /// Sends a heartbeat, and returns the member's new assignment if it has changed. The caller must stop reading all
+    /// other partitions.
+    ///
+    /// If the coordinator no longer knows the member, the assignment is empty and the next heartbeat rejoins the group.
     ///
     /// # Errors
-    /// [`ClientError`]. A member that the group does not know any more is none: it has nothing to read, and joins anew with
-    /// its next beat.
+    /// [`ClientError`].
     pub fn beat(&mut self, member: &mut Member) -> Result<Option<Vec<TopicPartition>>, ClientError> {
         let node = self.coordinator(&member.group)?;
         let mut names: BTreeMap<TopicId, TopicName> = BTreeMap::new();
@@ -71,7 +74,7 @@ impl Client {
         let answer = self.ask(Some(node), &request, 0)?;
         let response: ConsumerGroupHeartbeatResponse<'_> = answer.read()?;
         if !joins && matches!(response.error_code, error_code::UNKNOWN_MEMBER_ID | error_code::FENCED_MEMBER_EPOCH) {
-            // It was silent for too long, or a node coordinates now that has never heard of it: it joins anew.
+            // The session timed out, or a new coordinator does not know this member. Rejoin.
             *member = Member::new(&member.group, std::mem::take(&mut member.topics));
             return Ok(Some(Vec::new()));
         }
@@ -86,7 +89,7 @@ impl Client {
         let Some(assignment) = response.assignment else { return Ok(None) };
         let mut owned = Vec::new();
         for topic in assignment.topic_partitions {
-            // Of a topic that was made anew meanwhile nothing is read.
+            // Skip an unknown topic ID: the topic was deleted and recreated.
             let Some(name) = names.get(&TopicId(u128::from_be_bytes(topic.topic_id))) else { continue };
             let place = |partition: &i32| TopicPartition { topic: name.clone(), partition: partition.cast_unsigned() };
             owned.extend(topic.partitions.iter().map(place));
@@ -99,7 +102,7 @@ impl Client {
         Ok(Some(owned))
     }
 
-    /// Commits how far a member has come.
+    /// Commits offsets for a group member.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -107,7 +110,7 @@ impl Client {
         self.commit_as(&member.group, (&member.id, member.epoch), places)
     }
 
-    /// Has a member leave its group, whose partitions then go to others at once.
+    /// Leaves the group, so that the member's partitions are reassigned immediately.
     ///
     /// # Errors
     /// [`ClientError`].

@@ -1,7 +1,7 @@
-//! A client of Kafka's protocol: what the program `headwater` asks a broker that runs elsewhere.
+//! A blocking Kafka protocol client, which the `headwater` CLI uses to talk to a remote broker.
 //!
-//! It waits for each answer, has a connection to each node that it needs, and knows no sockets: whoever makes it says how
-//! an address is reached, and with what around the bytes. It is there for that program; the crate promises nothing of it.
+//! It sends one request at a time and keeps one connection per node. It opens no sockets itself: the caller supplies a
+//! function that connects and adds TLS if needed. The client exists only for the CLI and has no stability guarantee.
 
 mod connection;
 mod sasl;
@@ -35,28 +35,28 @@ use crate::kafka::client::topics::Known;
 use crate::kafka::protocol::wire::Message;
 use crate::log::isolation::IsolationLevel;
 
-/// Reaches an address such as `localhost:9092`, where each answer may take so long.
+/// A function that connects to an address such as `localhost:9092`, and applies the given timeout to each response.
 pub type Dial = Box<dyn Fn(&str, Duration) -> io::Result<Box<dyn Stream>> + Send>;
 
-/// How long an answer may take: longer than a broker waits for others.
+/// The response timeout. It is longer than the time for which a broker waits for other nodes.
 const ANSWER: Duration = Duration::from_secs(40);
-/// How long a broker may take to say that it is there.
+/// The timeout for probing whether a broker is reachable.
 const SIGN: Duration = Duration::from_secs(5);
 
-/// A client of a broker, or of several that are one cluster.
+/// A blocking client of one broker or cluster.
 pub struct Client {
     dial: Dial,
-    /// Who it is, where that has to be said.
+    /// The SASL credentials, if the broker requires a login.
     login: Option<Login>,
-    /// The addresses that were given. A lone broker is asked there, whatever it calls itself.
+    /// The bootstrap addresses. A standalone broker is always reached at its bootstrap address, whatever it advertises.
     seeds: Vec<String>,
-    /// Where everything is asked that any node can answer.
+    /// The address for requests that any node can serve.
     seed: String,
-    /// The nodes by their ids, with their addresses.
+    /// The advertised address of each node, by node ID.
     nodes: BTreeMap<i32, String>,
     links: BTreeMap<String, Link>,
     topics: BTreeMap<TopicName, Known>,
-    /// Counts the calls that sent something: records without a key go to another partition each time.
+    /// The number of send calls so far. It rotates the partition for records without a key.
     sent: u32,
     numbering: Option<Numbering>,
     /// Whether the broker is known to be a node of a cluster.
@@ -65,13 +65,14 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects to the first of these addresses where a broker answers, and logs in there and wherever it is sent on to.
+    /// Connects to the first address at which a broker responds. `login` is used for this and all later connections.
     ///
     /// # Errors
-    /// [`ClientError`] of an address where something answers, if there is one.
+    /// A [`ClientError`] if no address works. An error from an address that responded takes precedence over connection
+    /// errors.
     ///
     /// # Panics
-    /// If there is no address.
+    /// If `addresses` is empty.
     pub fn connect(addresses: Vec<String>, dial: Dial, login: Option<Login>) -> Result<Self, ClientError> {
         let (seeds, nodes, links, topics) = (addresses, BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let (seed, numbering) = (String::new(), None);
@@ -93,16 +94,16 @@ impl Client {
         Ok(client)
     }
 
-    /// After a failure: forgets who leads what, and goes on where a node answers, if one does. It may be one that nobody has
-    /// named, of the same cluster.
+    /// Recovers after a failure: clears the cached leaders and switches to a reachable node, if there is one. That node
+    /// can come from the cluster's metadata instead of the bootstrap list.
     pub fn look_elsewhere(&mut self) {
         self.topics.clear();
-        // A lone broker may call itself by a name that leads to it only from elsewhere.
+        // A standalone broker's advertised address may be unreachable from here.
         let others = self.nodes.values().filter(|_| self.nodes.len() > 1);
         let mut known: Vec<String> = others.chain(&self.seeds).filter(|known| **known != self.seed).cloned().collect();
-        // It may be the one that has failed.
+        // Try the current node last, because it may be the one that failed.
         known.push(self.seed.clone());
-        // Whoever asks next hears that there is none.
+        // If no node is reachable, the next request reports that.
         let _ = self.find(&known);
     }
 
@@ -110,27 +111,27 @@ impl Client {
         let mut failure = None;
         for address in addresses {
             self.seed.clone_from(address);
-            // Where there are others nobody waits for long for one that hangs.
+            // With several addresses, probe with a short timeout so that a hung node does not delay the others.
             let is_there = if addresses.len() > 1 { self.check_there(address) } else { Ok(()) };
             match is_there.and_then(|()| self.look_up(Some(&[]))) {
-                // Where nothing answers there is less to be said.
+                // A connection error is the least informative, so it never replaces another error.
                 Err(error @ ClientError::Io { .. }) => failure = failure.or(Some(error)),
-                // It has just begun, or is about to end.
+                // A node that is starting or stopping can look like a mismatch, so try the next address.
                 Err(error @ ClientError::Mismatch { .. }) => failure = Some(error),
                 found => return found,
             }
         }
-        Err(failure.expect("there is an address"))
+        Err(failure.expect("at least one address was given"))
     }
 
-    /// Whether a broker answers at an address, within a short time.
+    /// Checks that a broker responds at `address` within the probe timeout.
     fn check_there(&self, address: &str) -> Result<(), ClientError> {
         let stream = (self.dial)(address, SIGN).map_err(|error| ClientError::io(address, error))?;
         Link::new(address, stream).map(drop)
     }
 
-    /// Asks a node, or the first one where none is named. `highest` is the version that the request is written for; a
-    /// broker that is older is asked in the highest that it has.
+    /// Sends a request to `node`, or to the bootstrap node if it is `None`. `highest` is the API version that the
+    /// request was written for. An older broker gets the highest version that it supports.
     fn ask<'a, Q: Message<'a>>(&mut self, node: Option<i32>, request: &Q, highest: i16) -> Result<Answer, ClientError> {
         let node = node.filter(|_| self.nodes.len() > 1).and_then(|node| self.nodes.get(&node));
         let mut link = match self.links.entry(node.unwrap_or(&self.seed).clone()) {
@@ -143,7 +144,7 @@ impl Client {
         };
         let answer = link.get_mut().ask_as(self.login.as_ref(), request, highest);
         if matches!(answer, Err(ClientError::Io { .. } | ClientError::Mismatch { .. })) {
-            link.remove(); // the next request has a new one made
+            link.remove(); // The next request reconnects.
         }
         answer
     }

@@ -1,4 +1,4 @@
-//! Records to a broker and back, in batches.
+//! Client calls that produce and fetch record batches.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -19,51 +19,51 @@ use crate::kafka::protocol::messages::produce::{
 use crate::kafka::protocol::messages::producers::{InitProducerIdRequest, InitProducerIdResponse};
 use crate::platform::time::Clock;
 
-/// The largest batch that is sent, in bytes, whatever a topic takes.
+/// Maximum size of a produced batch in bytes, even if the topic allows more.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// What a broker may take to have records on the disk, in ms.
+/// The timeout of a Produce request, in milliseconds.
 const PATIENCE_MS: i32 = 30_000;
-/// What one answer may have, in bytes: of all partitions, and of each.
+/// Maximum size of a Fetch response in bytes. `PARTITION_BYTES` is the limit per partition.
 const FETCH_BYTES: i32 = 16 << 20;
 const PARTITION_BYTES: i32 = 1 << 20;
 
-/// Places where records lie that are to be read next.
+/// The next offset to fetch in each partition.
 pub type Positions = BTreeMap<TopicPartition, Offset>;
 
-/// A batch, and which of the records given are in it.
+/// An encoded batch, with the indexes of the input records that it contains.
 #[derive(Debug)]
 struct Packed {
     records: Vec<usize>,
     bytes: Vec<u8>,
 }
 
-/// Records on their way to a topic.
+/// The progress of sending a slice of records to a topic. It allows a retry without duplicates.
 #[derive(Debug)]
 pub struct Sending<'a> {
     topic: &'a TopicName,
     acks: Acks,
     records: &'a [Record<'a>],
-    /// Those in no batch yet, by partition; `None` until it is known how many partitions there are.
+    /// The indexes of the records not yet in a batch, by partition. `None` until the partition count is known.
     waiting: Option<BTreeMap<PartitionId, VecDeque<usize>>>,
-    /// Each partition's next batch. Until it is known to be stored it stays as it is, and so is stored once.
+    /// Each partition's next batch. It is resent unchanged until it is acknowledged, so the broker can deduplicate it.
     packed: BTreeMap<PartitionId, Packed>,
     sent: Vec<RecordMetadata>,
 }
 
 impl<'a> Sending<'a> {
-    /// Has [`Client::send`] send these records, with these acks.
+    /// Prepares `records` for [`Client::send`], with the given acks level.
     pub fn new(topic: &'a TopicName, acks: Acks, records: &'a [Record<'a>]) -> Self {
         let sent = vec![RecordMetadata { partition: 0, offset: 0 }; records.len()];
         Self { topic, acks, records, waiting: None, packed: BTreeMap::new(), sent }
     }
 
-    /// Where each has come to lie, in their order, once they are sent.
+    /// Returns the partition and offset of each record, in input order. Valid only after a successful send.
     pub fn into_metadata(self) -> Vec<RecordMetadata> {
         self.sent
     }
 }
 
-/// Who sends, and how many records each partition has had of them: by that it knows what is sent again.
+/// The idempotent producer's state: its ID, its epoch and the next sequence number of each partition.
 #[derive(Debug)]
 pub(super) struct Numbering {
     id: i64,
@@ -72,26 +72,26 @@ pub(super) struct Numbering {
 }
 
 impl Numbering {
-    /// The stamp for a partition's next records, so many of them.
+    /// Returns the producer stamp for a partition's next batch, and advances the sequence number by `records`.
     fn stamp(&mut self, place: (TopicId, PartitionId), records: usize) -> ProducerStamp {
         let next = self.next.entry(place).or_default();
         let base_sequence = *next;
-        // Behind the largest comes 0.
+        // Sequence numbers wrap from `i32::MAX` to 0.
         *next = next.wrapping_add(records as i32) & i32::MAX;
         ProducerStamp { id: self.id, epoch: self.epoch, base_sequence }
     }
 }
 
 impl Client {
-    /// Sends records and waits until they are as safe as the acks say.
+    /// Sends records and blocks until the broker has acknowledged all of them.
     ///
     /// # Errors
-    /// [`ClientError`]: some of them may have been stored. Where it [may pass](ClientError::may_pass), the same [`Sending`]
-    /// can be sent again, and each of its records is stored once.
+    /// [`ClientError`]; some records may have been stored. If the error is [retriable](ClientError::may_pass), pass the
+    /// same [`Sending`] again, and each record is stored exactly once.
     pub fn send(&mut self, sending: &mut Sending<'_>) -> Result<(), ClientError> {
         let sent = self.go_on(sending);
         if sent.as_ref().is_err_and(|error| !error.may_pass()) {
-            // What was refused has a number that nothing will ever have.
+            // The rejected batch leaves a gap in the sequence numbers, so start again with a new producer ID.
             self.numbering = None;
         }
         sent
@@ -124,7 +124,7 @@ impl Client {
         }
     }
 
-    /// Which records go to which partition.
+    /// Assigns each record to a partition, and returns the record indexes by partition.
     fn spread(
         &mut self,
         topic: &TopicName,
@@ -141,20 +141,20 @@ impl Client {
         Ok(spread)
     }
 
-    /// Who this client is to those who store its records.
+    /// Returns the idempotent producer's state, requesting a producer ID on first use.
     fn numbering(&mut self) -> Result<&mut Numbering, ClientError> {
         if self.numbering.is_none() {
             let request = InitProducerIdRequest { transactional_id: None, ..Default::default() };
             let answer = self.ask(None, &request, 4)?;
             let given: InitProducerIdResponse<'_> = answer.read()?;
-            ClientError::check(given.error_code, None, || "asking for a producer's id".into())?;
+            ClientError::check(given.error_code, None, || "requesting a producer ID".into())?;
             let numbering = Numbering { id: given.producer_id, epoch: given.producer_epoch, next: BTreeMap::new() };
             self.numbering = Some(numbering);
         }
         Ok(self.numbering.as_mut().expect("it was just set"))
     }
 
-    /// Sends each partition's batch to whoever leads it, and notes those that are stored.
+    /// Sends each partition's batch to its leader, and records the offsets of the acknowledged batches.
     fn produce(&mut self, sending: &mut Sending<'_>) -> Result<(), ClientError> {
         let Sending { topic, acks, packed, sent, .. } = sending;
         let leaders = &self.known(topic)?.leaders;
@@ -187,7 +187,7 @@ impl Client {
             for stored in response.responses.iter().flat_map(|topic| &topic.partition_responses) {
                 let partition = stored.index.cast_unsigned();
                 let outcome = ClientError::check(stored.error_code, stored.error_message.as_deref(), || {
-                    format!("records for {topic}-{partition} were refused")
+                    format!("records for {topic}-{partition} were rejected")
                 });
                 if outcome.is_err() {
                     refused = refused.and(outcome);
@@ -195,7 +195,7 @@ impl Client {
                 }
                 let batch = packed.remove(&partition);
                 let batch =
-                    batch.ok_or_else(|| answer.strange(format!("it has stored something in {topic}-{partition}")))?;
+                    batch.ok_or_else(|| answer.strange(format!("unrequested result for {topic}-{partition}")))?;
                 for (offset, record) in (stored.base_offset.cast_unsigned()..).zip(batch.records) {
                     sent[record] = RecordMetadata { partition, offset };
                 }
@@ -205,7 +205,7 @@ impl Client {
         Ok(())
     }
 
-    /// How large a batch for a topic may be, in bytes.
+    /// Returns the maximum batch size for a topic, in bytes.
     fn batch_bytes(&mut self, topic: &TopicName) -> Result<usize, ClientError> {
         if let Some(bytes) = self.known(topic)?.batch_bytes {
             return Ok(bytes);
@@ -218,10 +218,11 @@ impl Client {
         Ok(bytes)
     }
 
-    /// Shows `see` what lies at the positions, and moves them on. Waits for at most `wait` where there is nothing yet.
+    /// Fetches the records at `positions`, calls `see` for each one, and advances the positions. Waits up to `wait` if
+    /// no records are available.
     ///
     /// # Errors
-    /// [`ClientError`], and what `see` returned: the positions are behind what was seen.
+    /// [`ClientError`], or the error from `see`. The positions are then just after the last record that `see` accepted.
     pub fn fetch<E: From<ClientError>>(
         &mut self,
         positions: &mut Positions,
@@ -235,7 +236,7 @@ impl Client {
         }
         let wait = wait / u32::try_from(by_leader.len().max(1)).unwrap_or(u32::MAX);
         for (leader, wanted) in by_leader {
-            // The places of a topic stand together.
+            // `wanted` is sorted, so the partitions of a topic are adjacent.
             let topics = wanted.chunk_by(|(one, _), (next, _)| one.topic == next.topic).map(topic_of).collect();
             let request = FetchRequest {
                 max_wait_ms: i32::try_from(wait.as_millis()).unwrap_or(i32::MAX),
@@ -253,7 +254,7 @@ impl Client {
                 for data in topic.partitions {
                     let place = TopicPartition { topic: name.clone(), partition: data.partition_index.cast_unsigned() };
                     let position = positions.get_mut(&place);
-                    let position = position.ok_or_else(|| answer.strange(format!("it tells of {place}")))?;
+                    let position = position.ok_or_else(|| answer.strange(format!("unrequested {place}")))?;
                     show(&answer, &place, &data, position, see)?;
                 }
             }
@@ -262,7 +263,7 @@ impl Client {
     }
 }
 
-/// Takes as many records from the front of a queue as one batch may have, and at least one.
+/// Builds a batch of up to `limit` bytes from the front of `queue`. The batch has at least one record.
 fn pack(
     queue: &mut VecDeque<usize>,
     records: &[Record<'_>],
@@ -294,7 +295,7 @@ fn topic_of(places: &[(TopicPartition, Offset)]) -> FetchTopic<'static> {
     FetchTopic { topic: name.into(), partitions: places.iter().map(partition).collect(), ..Default::default() }
 }
 
-/// Shows the records of one partition from `position` on, and moves it behind them.
+/// Calls `see` for each fetched record of one partition from `position` on, and advances `position`.
 fn show<E: From<ClientError>>(
     answer: &Answer,
     place: &TopicPartition,
@@ -305,7 +306,7 @@ fn show<E: From<ClientError>>(
     ClientError::check(data.error_code, None, || place.to_string())?;
     let bytes = data.records.to_vec();
     let (mut rest, mut aborted) = (&bytes[..], AbortedBatches::of(data));
-    // The last batch may be cut short; it comes again.
+    // The last batch may be truncated. The next fetch returns it again.
     while let Ok(batch) = BatchView::parse(rest) {
         rest = &rest[batch.bytes().len()..];
         let strange = |error| answer.strange(format!("a batch of {place}: {error}"));

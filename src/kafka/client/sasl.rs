@@ -1,4 +1,4 @@
-//! A client logs in: by SCRAM, where each side proves to the other that it knows the password, or by PLAIN.
+//! The client side of SASL authentication, with SCRAM or PLAIN.
 
 use std::fmt;
 use std::time::Duration;
@@ -20,18 +20,18 @@ use crate::platform::time::Deadline;
 /// Random bytes in a nonce.
 const NONCE_LEN: usize = 24;
 
-/// Who the client is, and what proves it.
+/// The SASL credentials of a client.
 #[derive(Clone)]
 pub struct Login {
-    /// The name.
+    /// The user name.
     pub user: String,
     /// The password.
     pub password: String,
-    /// How it is proven. [`SaslMechanism::Plain`] says it as it is: for connections with TLS.
+    /// The SASL mechanism. [`SaslMechanism::Plain`] sends the password in clear text, so use it only with TLS.
     pub mechanism: SaslMechanism,
 }
 
-/// Without the password.
+/// Omits the password.
 impl fmt::Debug for Login {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Login").field("user", &self.user).field("mechanism", &self.mechanism).finish_non_exhaustive()
@@ -39,7 +39,7 @@ impl fmt::Debug for Login {
 }
 
 impl Link {
-    /// As [`ask`](Self::ask), by somebody who logs in where that is due.
+    /// Sends a request like [`request`](Self::request), but first logs in or re-authenticates if that is due.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -65,10 +65,10 @@ impl Link {
         answer
     }
 
-    /// Logs in, for the first time or again: gives the time at which it has to be done once more.
+    /// Authenticates or re-authenticates, and returns the deadline for the next re-authentication.
     ///
     /// # Errors
-    /// [`ClientError`]; the connection is of no use then.
+    /// [`ClientError`]. The connection is unusable afterwards.
     fn log_in(&mut self, login: &Login) -> Result<Deadline, ClientError> {
         let mechanism = login.mechanism.as_str();
         let answer = self.ask(&SaslHandshakeRequest { mechanism: mechanism.into(), ..Default::default() }, 1)?;
@@ -78,7 +78,7 @@ impl Link {
             error_code::UNSUPPORTED_SASL_MECHANISM => {
                 return Err(answer.mismatch(Mismatch::Mechanism { known: response.mechanisms.join(", ") }));
             }
-            code => ClientError::check(code, None, || format!("logging in by {mechanism}"))?,
+            code => ClientError::check(code, None, || format!("logging in with {mechanism}"))?,
         }
         let lifetime = match login.mechanism.scram_hash() {
             None => self.say(login, &format!("\0{}\0{}", login.user, login.password))?.1,
@@ -87,19 +87,19 @@ impl Link {
                 let first = client::first(&login.user, &STANDARD_NO_PAD.encode(random));
                 let (theirs, _) = self.say(login, &first)?;
                 let proof = client::last(hash, login.password.as_bytes(), &first, &theirs);
-                let proof = proof.ok_or_else(|| answer.strange(format!("its part of {mechanism} is none")))?;
+                let proof = proof.ok_or_else(|| answer.strange(format!("invalid {mechanism} challenge")))?;
                 let (theirs, lifetime) = self.say(login, &proof.message)?;
                 if theirs != proof.expected {
-                    return Err(answer.strange("it does not know the password itself, so it is another broker".into()));
+                    return Err(answer.strange("invalid SCRAM server signature; the peer may be an impostor".into()));
                 }
                 lifetime
             }
         };
-        // A little early: a request under way at the end would be the last one.
+        // Re-authenticate 10% early, because the broker closes the connection at the first request after expiry.
         Ok(lifetime.map_or(Deadline::never(), |lifetime| Deadline::after(lifetime - lifetime / 10)))
     }
 
-    /// One step of the proof: the answer, and how long the login will hold if that is not for ever.
+    /// Sends one SASL token. Returns the broker's token, and the session lifetime if it is limited.
     fn say(&mut self, login: &Login, token: &str) -> Result<(String, Option<Duration>), ClientError> {
         let request = SaslAuthenticateRequest { auth_bytes: token.as_bytes().into(), ..Default::default() };
         let answer = self.ask(&request, 2)?;
@@ -122,9 +122,9 @@ mod tests {
     use crate::kafka::client::Client;
     use crate::net::security::sasl::Sasl;
 
-    /// Who is to set things right could not get in.
+    /// A super user must be able to log in while the ACLs are stale, in order to repair the cluster.
     #[test]
-    fn a_super_user_logs_in_where_a_node_does_not_know_what_others_may_do() {
+    fn super_user_logs_in_while_access_settings_are_stale() {
         let broker = Broker::builder().in_memory().super_users([Principal::user("root")]).open().expect("opened");
         let port = broker.port().sasl(Sasl::scram()).allow_insecure().listen("127.0.0.1:0").expect("a port");
         let names = ["root", "shop"];
@@ -137,6 +137,6 @@ mod tests {
             Client::connect(vec![port.addr().to_string()], Box::new(dial), Some(login)).is_ok()
         });
         assert_eq!(is_served, [true, false]);
-        broker.as_principal(Principal::user("root")).expect("it does not wait");
+        broker.as_principal(Principal::user("root")).expect("a super user is not blocked");
     }
 }

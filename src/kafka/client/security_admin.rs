@@ -1,4 +1,4 @@
-//! ACLs, users and quotas as a client reads and changes them: with the requests of Kafka's admin tools.
+//! Client calls that read and change ACLs, users and quotas with Kafka's admin APIs.
 
 use super::Client;
 use super::connection::ClientError;
@@ -22,11 +22,11 @@ use crate::net::security::random::random;
 use crate::net::security::scram::{ITERATIONS_MIN, ScramHash};
 use crate::net::security::users::{SALT_LEN, User};
 
-/// In a filter for ACLs, whatever it is.
+/// The code that matches any value in an ACL filter.
 const ANY: i8 = 1;
 
 impl Client {
-    /// All ACLs, by resource; none where the broker goes by none.
+    /// Returns all ACLs, grouped by resource. The list is empty if the broker has authorization disabled.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -44,7 +44,7 @@ impl Client {
         let answer = self.ask(None, &request, 3)?;
         let response: DescribeAclsResponse<'_> = answer.read()?;
         if response.error_code == error_code::SECURITY_DISABLED {
-            return Ok(Vec::new()); // nobody is asked about anything
+            return Ok(Vec::new()); // Authorization is disabled.
         }
         ClientError::check(response.error_code, response.error_message.as_deref(), || "listing ACLs".into())?;
         let mut listed = Vec::new();
@@ -60,16 +60,16 @@ impl Client {
                     permission_type,
                     ..Default::default()
                 });
-                listed.push(acl.map_err(|refused| answer.strange(format!("an ACL of its: {}", refused.message)))?);
+                listed.push(acl.map_err(|refused| answer.strange(format!("invalid ACL: {}", refused.message)))?);
             }
         }
         Ok(listed)
     }
 
-    /// Adds ACLs. One that is there already stays.
+    /// Adds ACLs. Adding an existing ACL has no effect.
     ///
     /// # Errors
-    /// [`ClientError`]; some may have been added.
+    /// [`ClientError`]; some ACLs may have been added.
     pub fn add_acls(&mut self, new: &[Acl]) -> Result<(), ClientError> {
         let creations = new.iter().map(acls::creation).collect();
         let answer = self.ask(None, &CreateAclsRequest { creations, ..Default::default() }, 3)?;
@@ -79,10 +79,10 @@ impl Client {
         })
     }
 
-    /// Takes away just these ACLs.
+    /// Removes the ACLs that exactly match those in `old`.
     ///
     /// # Errors
-    /// [`ClientError`]; some may be gone.
+    /// [`ClientError`]; some ACLs may have been removed.
     pub fn remove_acls(&mut self, old: &[Acl]) -> Result<(), ClientError> {
         let filter = |acl: &Acl| {
             let acl = acls::creation(acl);
@@ -105,7 +105,7 @@ impl Client {
         })
     }
 
-    /// Who may log in, by name.
+    /// Returns the SASL users, sorted by name.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -124,7 +124,7 @@ impl Client {
         Ok(users)
     }
 
-    /// Adds a user, or gives one another password. The password itself stays here.
+    /// Adds a user, or changes an existing user's password. Only the salted password is sent to the broker.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -145,13 +145,13 @@ impl Client {
         self.alter_users(&AlterUserScramCredentialsRequest { upsertions, ..Default::default() })
     }
 
-    /// Removes a user; false if there is none of that name.
+    /// Removes a user, and returns `false` if there is no such user.
     ///
     /// # Errors
     /// [`ClientError`].
     pub fn remove_user(&mut self, user: &str) -> Result<bool, ClientError> {
         let Some(known) = self.users()?.into_iter().find(|known| known.name == user) else { return Ok(false) };
-        // Kafka takes none away where one that is named is not there.
+        // Name only the mechanisms that the user has: Kafka deletes nothing if one of them is missing.
         let hashes = known.mechanisms.iter().filter_map(|mechanism| mechanism.scram_hash());
         let deletion = |hash: ScramHash| ScramCredentialDeletion {
             name: user.into(),
@@ -171,7 +171,7 @@ impl Client {
         })
     }
 
-    /// Who may have how much. What this crate has no word for is left out.
+    /// Returns all client quotas, sorted by entity. Entity and quota types that Headwater does not support are omitted.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -189,13 +189,13 @@ impl Client {
         Ok(known)
     }
 
-    /// Gives somebody a quota instead of the one they had; one without any limit takes it away.
+    /// Replaces the quota of `entity`. A quota without any limit removes it.
     ///
     /// # Errors
     /// [`ClientError`].
     pub fn set_quota(&mut self, entity: &QuotaEntity, quota: Quota) -> Result<(), ClientError> {
         let old = self.quotas()?.into_iter().find(|(known, _)| known == entity).map(|(_, old)| old).unwrap_or_default();
-        // Only what is another one: a broker may not know all of them.
+        // Send only the limits that change, because a broker may not support every quota type.
         let op = |(key, new): (&'static str, Option<u64>)| OpData {
             key: key.into(),
             value: (new.unwrap_or_default() as f64).to_bits().cast_signed(),

@@ -1,4 +1,4 @@
-//! TLS around a client's connection: who the broker has to be, and who the client is.
+//! TLS for the client's connections, with errors that explain mismatched settings.
 
 use std::io::{self, Read, Write};
 use std::path::Path;
@@ -13,12 +13,12 @@ use super::connection::{Mismatch, Stream};
 use crate::common::error::Result;
 use crate::net::security::tls::{Tls, stranger_config};
 
-/// How a client speaks TLS. With the feature `tls`.
+/// The TLS configuration of a client. Needs the feature `tls`.
 #[derive(Clone, Debug)]
 pub struct ClientTls(Arc<ClientConfig>);
 
 impl ClientTls {
-    /// Believes the authorities in a file of PEM, and shows no certificate.
+    /// Creates a configuration that trusts the CAs in a PEM file and presents no client certificate.
     ///
     /// # Errors
     /// As [`Tls::pem`].
@@ -26,7 +26,7 @@ impl ClientTls {
         Ok(Self(stranger_config(authorities)?))
     }
 
-    /// Shows a certificate as well.
+    /// Creates a configuration that trusts the CAs in a PEM file and presents a client certificate.
     ///
     /// # Errors
     /// As [`Tls::pem`].
@@ -34,16 +34,16 @@ impl ClientTls {
         Ok(Self(Tls::pem(certificate, key, authorities)?.client_config()))
     }
 
-    /// Begins to speak it, with whoever is to be `host`.
+    /// Performs the TLS handshake on `stream`, and verifies that the broker's certificate names `host`.
     ///
     /// # Errors
-    /// Of the stream, and a [`Mismatch`] inside of one.
+    /// An I/O error from the stream, or an [`io::Error`] that wraps a [`Mismatch`].
     pub fn wrap(&self, host: &str, mut stream: impl Stream + 'static) -> io::Result<Box<dyn Stream>> {
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let mut connection = ClientConnection::new(Arc::clone(&self.0), name).map_err(io::Error::other)?;
         while connection.is_handshaking() {
             connection.complete_io(&mut stream).map_err(|error| match error.kind() {
-                // It has taken the greeting for something else.
+                // A plaintext broker closes the connection when it receives a ClientHello.
                 io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => {
                     io::Error::other(Mismatch::SpeaksNoTls)
                 }
@@ -54,10 +54,11 @@ impl ClientTls {
     }
 }
 
-/// A stream with TLS around it.
+/// A TLS stream that reports an early close as a rejected client certificate.
 struct Secured<S: Stream> {
     stream: StreamOwned<ClientConnection, S>,
-    /// Whether the other end has said anything: it looks at the client's certificate after the client is done.
+    /// Whether the broker has sent any data. In TLS 1.3 it checks the client's certificate after the client finishes
+    /// the handshake.
     is_heard: bool,
 }
 
@@ -96,7 +97,7 @@ impl<S: Stream> Write for Secured<S> {
     }
 }
 
-/// What an error of TLS means for whoever wanted to connect.
+/// Converts a rustls error into a [`Mismatch`] if one explains it. Other errors are unchanged.
 fn explained(error: io::Error) -> io::Error {
     let mismatch = match error.get_ref().and_then(|inner| inner.downcast_ref::<TlsError>()) {
         Some(TlsError::InvalidCertificate(why)) => Mismatch::Certificate { why: in_words(why) },
@@ -109,12 +110,12 @@ fn explained(error: io::Error) -> io::Error {
 
 fn in_words(why: &CertificateError) -> String {
     match why {
-        CertificateError::UnknownIssuer => "nobody who is believed has signed it".into(),
+        CertificateError::UnknownIssuer => "it is not signed by a trusted CA".into(),
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => "it has expired".into(),
         CertificateError::Other(OtherError(other))
             if other.downcast_ref() == Some(&webpki::Error::CaUsedAsEndEntity) =>
         {
-            "it is an authority's own, which signs those of hosts (to openssl, say basicConstraints=CA:FALSE)".into()
+            "it is a CA certificate, not a host certificate; with openssl, set basicConstraints=CA:FALSE".into()
         }
         why => why.to_string(),
     }

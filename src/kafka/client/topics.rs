@@ -1,4 +1,4 @@
-//! Topics as a client has them made, altered and deleted, and where their partitions are.
+//! Client calls that create, alter and delete topics, and look up their metadata and offsets.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -22,25 +22,25 @@ use crate::kafka::protocol::messages::topics::{
     CreateTopicsRequest, CreateTopicsResponse, DeleteTopicsRequest, DeleteTopicsResponse,
 };
 
-/// Kafka's number for topics among the things that have settings.
+/// Kafka's resource type code for topics in the config APIs.
 const TOPIC: i8 = 2;
-/// How long a broker may take to make or delete something, in ms.
+/// The timeout of requests that create or delete topics and partitions, in milliseconds.
 const PATIENCE_MS: i32 = 30_000;
 
-/// What is known of a topic.
+/// The cached metadata of a topic.
 #[derive(Clone, Debug)]
 pub(super) struct Known {
     pub(super) id: TopicId,
-    /// Who leads each partition.
+    /// The leader's node ID for each partition.
     pub(super) leaders: Vec<i32>,
-    /// For each replica of a partition its node, and whether it is in sync.
+    /// The node ID and in-sync flag of every replica of every partition.
     pub(super) replicas: Vec<(i32, bool)>,
-    /// What one batch may have, once somebody has sent.
+    /// The maximum batch size in bytes, cached by the first send.
     pub(super) batch_bytes: Option<usize>,
 }
 
 impl Client {
-    /// The topics that people have made.
+    /// Returns the names of all topics except the internal ones.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -50,7 +50,7 @@ impl Client {
         Ok(self.topics.keys().cloned().collect())
     }
 
-    /// How many partitions a topic has.
+    /// Returns a topic's current number of partitions.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -59,7 +59,7 @@ impl Client {
         Ok(self.known(topic)?.leaders.len() as PartitionId)
     }
 
-    /// Makes a topic; as many partitions as the broker likes where none are named.
+    /// Creates a topic. If `partitions` is `None`, the broker's default applies.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -85,7 +85,9 @@ impl Client {
         let answer = self.ask(None, &request, 7)?;
         let response: CreateTopicsResponse<'_> = answer.read()?;
         response.topics.iter().try_for_each(|made| {
-            ClientError::check(made.error_code, made.error_message.as_deref(), || format!("topic {topic} was not made"))
+            ClientError::check(made.error_code, made.error_message.as_deref(), || {
+                format!("cannot create topic {topic}")
+            })
         })
     }
 
@@ -103,7 +105,7 @@ impl Client {
         })
     }
 
-    /// Gives a topic more partitions: so many in all.
+    /// Increases a topic's partition count to `partitions`.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -118,7 +120,7 @@ impl Client {
         })
     }
 
-    /// A topic's settings, by Kafka's names and in its words.
+    /// Returns a topic's configuration, with Kafka's setting names and value formats.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -149,7 +151,7 @@ impl Client {
     /// # Errors
     /// [`ClientError`]: nothing was changed.
     pub fn alter_settings(&mut self, topic: &str, settings: &[(String, String)]) -> Result<(), ClientError> {
-        // `config_operation` 0 sets.
+        // The default `config_operation`, 0, means SET.
         let config = |(name, value): &(String, String)| IncrementalAlterableConfig {
             name: name.clone().into(),
             value: Some(value.clone().into()),
@@ -169,8 +171,8 @@ impl Client {
         })
     }
 
-    /// Where each partition of a topic is at `place`: behind its last record where it has none of that time or later. An
-    /// offset is taken for what it is, whether or not a partition has it.
+    /// Resolves `place` to an offset in each partition of a topic. A timestamp after the last record gives the log end
+    /// offset. An explicit offset is returned unchanged, even if it is out of range.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -198,7 +200,7 @@ impl Client {
                 let index = partition.partition_index;
                 ClientError::check(partition.error_code, None, || format!("{topic}-{index}"))?;
                 let slot = usize::try_from(index).ok().and_then(|index| found.get_mut(index));
-                let slot = slot.ok_or_else(|| answer.strange(format!("it tells of {topic}-{index}")))?;
+                let slot = slot.ok_or_else(|| answer.strange(format!("unrequested {topic}-{index}")))?;
                 *slot = Offset::try_from(partition.offset).ok();
             }
         }
@@ -209,7 +211,7 @@ impl Client {
         Ok(found.into_iter().map(Option::unwrap_or_default).collect())
     }
 
-    /// What is known of a topic, asked for where that is nothing yet.
+    /// Returns a topic's cached metadata, fetching it first if needed.
     pub(super) fn known(&mut self, topic: &TopicName) -> Result<&mut Known, ClientError> {
         if !self.topics.contains_key(topic) {
             self.look_up(Some(&[topic]))?;
@@ -217,11 +219,11 @@ impl Client {
         let what = || format!("topic {topic}");
         self.topics.get_mut(topic).ok_or_else(|| {
             let missing = ClientError::check(error_code::UNKNOWN_TOPIC_OR_PARTITION, None, what);
-            missing.expect_err("the code is one of an error")
+            missing.expect_err("the code is not NONE")
         })
     }
 
-    /// Asks which nodes there are, and about topics: all of them where none are named.
+    /// Refreshes the cached nodes and the metadata of `topics`, or of all topics if it is `None`.
     pub(super) fn look_up(&mut self, topics: Option<&[&TopicName]>) -> Result<(), ClientError> {
         let topic =
             |name: &&TopicName| MetadataRequestTopic { name: Some(name.to_string().into()), ..Default::default() };
@@ -237,7 +239,7 @@ impl Client {
             let (mut leaders, mut replicas) = (vec![-1; topic.partitions.len()], Vec::new());
             for partition in &topic.partitions {
                 let slot = usize::try_from(partition.partition_index).ok().and_then(|index| leaders.get_mut(index));
-                *slot.ok_or_else(|| answer.strange(format!("{name} has holes in its partitions")))? =
+                *slot.ok_or_else(|| answer.strange(format!("{name} has gaps in its partition numbers")))? =
                     partition.leader_id;
                 replicas.extend(partition.replica_nodes.iter().map(|node| (*node, partition.isr_nodes.contains(node))));
             }
@@ -248,12 +250,12 @@ impl Client {
     }
 }
 
-/// A host and a port as one address.
+/// Formats a host and port as an address, with brackets around an IPv6 host.
 pub(super) fn at(host: &str, port: i32) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// More than any broker allows is left for it to refuse.
+/// Converts a partition count for a request. An oversized count saturates, and the broker rejects it.
 fn wire_count(partitions: PartitionId) -> i32 {
     i32::try_from(partitions).unwrap_or(i32::MAX)
 }

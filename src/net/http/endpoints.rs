@@ -1,4 +1,4 @@
-//! Pages at ports of their own: for monitoring, figures for Prometheus, and whether the broker lives and is ready.
+//! The HTTP handler interface, and the monitoring endpoints `/metrics`, `/health` and `/ready`.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,24 +8,25 @@ use crate::broker::auth::caller::Caller;
 use crate::net::http::host_check::Names;
 use crate::net::http::{Page, Request};
 
-/// What a port answers that is for browsers and monitoring, and not for Kafka's clients.
+/// Handles the requests of an HTTP listener, such as the monitoring endpoints or the dashboard.
 pub(crate) trait Pages: fmt::Debug + Send + Sync {
-    /// Finds the page that somebody asks for, and makes it. It may wait for the disk.
+    /// Routes a request and builds its response. May block on disk I/O.
     fn page(&self, broker: &Broker, caller: &Caller, request: &Request) -> Page;
 
-    /// How often they have to [look](Self::look), for as long as the port is open, whoever asks for a page.
+    /// Returns how often the listener must call [`sample`](Self::sample), independently of requests. `None` disables
+    /// sampling.
     fn interval(&self) -> Option<Duration> {
         None
     }
 
-    /// Notes how the broker stands at this moment.
+    /// Records the broker's current metrics, for handlers that keep a history.
     fn look(&self, _broker: &Broker) {}
 }
 
-/// The pages for monitoring. Whoever reaches them may see them.
+/// The handler for the monitoring endpoints. It does no authentication.
 #[derive(Debug)]
 pub(crate) struct Monitoring {
-    /// By which they are asked for, where only this machine reaches them: so no page elsewhere reads them.
+    /// Allowed `Host` header values. Set for loopback listeners, to prevent DNS rebinding.
     pub(crate) names: Option<Names>,
 }
 
@@ -39,11 +40,11 @@ impl Pages for Monitoring {
                 Ok(snapshot) => Page::text("text/plain; version=0.0.4; charset=utf-8", snapshot.to_prometheus()),
                 Err(error) => Page::failure(UNAVAILABLE, format!("{error}\n")),
             },
-            // Whoever answers lives.
+            // Responding at all proves liveness.
             "/health" => Page::text(PLAIN, "alive\n"),
             "/ready" => ready(broker),
             "/" => Page::text(PLAIN, "/metrics for Prometheus, /health, /ready\n"),
-            _ => Page::failure("404 Not Found", "there are /metrics, /health and /ready\n"),
+            _ => Page::failure("404 Not Found", "not found; use /metrics, /health or /ready\n"),
         }
     }
 }

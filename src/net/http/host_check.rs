@@ -1,13 +1,13 @@
-//! The names by which a port's pages are asked for.
+//! `Host` header check against DNS rebinding.
 //!
-//! A page elsewhere can have a name of its own lead to this machine (DNS rebinding): then its visitors' browsers take the
-//! answers for that page's. They say by which name they ask, and nobody but a port's keeper gives it one of these.
+//! A malicious website can point its own domain at this machine, and browsers then let that site read the responses.
+//! Such requests carry the site's domain in `Host`, so only names that an outside site cannot control are accepted.
 
 use std::net::IpAddr;
 
 use crate::net::http::{Page, Request};
 
-/// Names of a port that no stranger's page has: addresses, `localhost`, and what the port was given.
+/// The accepted `Host` names: any IP address, `localhost`, and the listener's advertised host.
 #[derive(Debug)]
 pub(crate) struct Names {
     advertised: Option<String>,
@@ -18,15 +18,15 @@ impl Names {
         Self { advertised: advertised.map(|(host, _)| host.clone()) }
     }
 
-    /// Refuses what comes by another name. Who says none is no browser.
+    /// Checks the request's `Host` header. A request without one is accepted, because browsers always send it.
     ///
     /// # Errors
-    /// What to answer.
+    /// The 421 response to send if the host is not allowed.
     pub(crate) fn check(&self, request: &Request) -> Result<(), Page> {
         if request.header("host").all(|host| self.has(name_of(host))) {
             return Ok(());
         }
-        let words = "this page is asked for by an address, or as localhost; its port can be given a name\n";
+        let words = "host not allowed; use an IP address or localhost, or set the listener's advertised host\n";
         Err(Page::failure("421 Misdirected Request", words))
     }
 
@@ -36,7 +36,7 @@ impl Names {
     }
 }
 
-/// A host without its port, and an address without its brackets.
+/// Strips the port and any IPv6 brackets from a `Host` header value.
 fn name_of(host: &str) -> &str {
     match host.strip_prefix('[') {
         Some(rest) => match rest.split_once(']') {

@@ -1,5 +1,4 @@
-//! As much of HTTP/1.1 as a page for monitoring takes: one request, one answer, and the connection is closed. No
-//! sockets.
+//! A minimal HTTP/1.1 parser and response writer, without I/O. Each connection carries one request and one response.
 
 pub(crate) mod host_check;
 pub(crate) mod endpoints;
@@ -10,31 +9,32 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use httparse::{EMPTY_HEADER, Status};
 
-/// The longest head of a request. Browsers send some hundred bytes, Prometheus fewer.
+/// Maximum size of the request line and headers. Browsers send a few hundred bytes.
 const HEAD_BYTES_MAX: usize = 16 << 10;
-/// More headers than anybody sends.
+/// Maximum number of request headers.
 const HEADERS_MAX: usize = 100;
 
-/// What is asked for.
+/// A parsed GET or HEAD request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Request {
-    /// Without what stands behind a question mark.
+    /// The request path, without the query string.
     pub(crate) path: String,
-    /// What stands there.
+    /// The query string, without the leading `?`.
     pub(crate) query: String,
-    /// Names as they came; values as far as they are text.
+    /// Header names as received, with values decoded lossily as UTF-8.
     headers: Vec<(String, String)>,
-    /// Whether the page itself is wanted, and not only whether it is there.
+    /// Whether the response needs a body: true for GET, false for HEAD.
     has_body: bool,
 }
 
 impl Request {
-    /// What was said under this name: mostly nothing, or one thing.
+    /// Returns the values of all headers called `name`, ignoring case.
     pub(crate) fn header(&self, name: &str) -> impl Iterator<Item = &str> {
         self.headers.iter().filter(move |(its, _)| its.eq_ignore_ascii_case(name)).map(|(_, value)| &**value)
     }
 
-    /// Name and password, as SASL's PLAIN has them, if they were said (RFC 7617).
+    /// Returns the request's Basic credentials (RFC 7617) as a SASL/PLAIN token, or `None` if they are missing or
+    /// malformed.
     pub(crate) fn plain_login(&self) -> Option<Vec<u8>> {
         let (scheme, said) = self.header("authorization").next()?.split_once(' ')?;
         let said = scheme.eq_ignore_ascii_case("basic").then(|| STANDARD.decode(said.trim()))?.ok()?;
@@ -43,18 +43,18 @@ impl Request {
     }
 }
 
-/// What is answered.
+/// An HTTP response.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Page {
     status: &'static str,
     kind: &'static str,
-    /// Whole lines.
+    /// Extra header lines, each ending in CRLF.
     headers: Vec<&'static str>,
     body: Cow<'static, [u8]>,
 }
 
 impl Page {
-    /// Plain text, or a form of it that a program reads.
+    /// Creates a 200 response with a text body and the content type `kind`.
     pub(crate) fn text(kind: &'static str, body: impl Into<Cow<'static, str>>) -> Self {
         let body = match body.into() {
             Cow::Borrowed(text) => Cow::Borrowed(text.as_bytes()),
@@ -63,29 +63,29 @@ impl Page {
         Self { status: "200 OK", kind, headers: Vec::new(), body }
     }
 
-    /// What is no text.
+    /// Creates a 200 response with a binary body and the content type `kind`.
     #[cfg(feature = "dashboard")]
     pub(crate) fn bytes(kind: &'static str, bytes: Vec<u8>) -> Self {
         Self { status: "200 OK", kind, headers: Vec::new(), body: bytes.into() }
     }
 
-    /// Something that is not as it should be, in words for people.
+    /// Creates an error response with a plain-text message.
     pub(crate) fn failure(status: &'static str, body: impl Into<Cow<'static, str>>) -> Self {
         Self::text("text/plain; charset=utf-8", body).with_status(status)
     }
 
-    /// The same for those who are to take it for no success.
+    /// Replaces the response's status code and reason phrase.
     pub(crate) fn with_status(self, status: &'static str) -> Self {
         Self { status, ..self }
     }
 
-    /// Says more to the browser: whole lines, each with its end.
+    /// Adds header lines to the response. Each line must end in CRLF.
     pub(crate) fn with_headers(mut self, headers: &'static str) -> Self {
         self.headers.push(headers);
         self
     }
 
-    /// As it goes over the wire, to whoever has asked like this.
+    /// Serializes the response. Omits the body if `request` is a HEAD request.
     pub(crate) fn to_bytes(&self, request: Option<&Request>) -> Vec<u8> {
         let Self { status, kind, headers, body } = self;
         let mut answer = format!("HTTP/1.1 {status}\r\nContent-Type: {kind}\r\nContent-Length: {}\r\n", body.len());
@@ -102,10 +102,10 @@ impl Page {
     }
 }
 
-/// Reads a request's head out of what has come; `None` while some of it is missing.
+/// Parses a request from the bytes received so far. Returns `None` if its headers are incomplete.
 ///
 /// # Errors
-/// What to answer to anything that is no such request.
+/// The error response to send if the request is malformed, too large, or neither GET nor HEAD.
 pub(crate) fn read(come: &[u8]) -> Result<Option<Request>, Page> {
     let mut headers = [EMPTY_HEADER; HEADERS_MAX];
     let mut request = httparse::Request::new(&mut headers);
@@ -113,14 +113,14 @@ pub(crate) fn read(come: &[u8]) -> Result<Option<Request>, Page> {
         Ok(Status::Partial) if come.len() < HEAD_BYTES_MAX => return Ok(None),
         Ok(Status::Complete(length)) if length <= HEAD_BYTES_MAX => {}
         Ok(_) | Err(httparse::Error::TooManyHeaders) => {
-            return Err(Page::failure("431 Request Header Fields Too Large", "the request's head is too long\n"));
+            return Err(Page::failure("431 Request Header Fields Too Large", "the request headers are too large\n"));
         }
-        Err(error) => return Err(Page::failure("400 Bad Request", format!("this is no HTTP request: {error}\n"))),
+        Err(error) => return Err(Page::failure("400 Bad Request", format!("invalid HTTP request: {error}\n"))),
     }
     let has_body = match request.method {
         Some("GET") => true,
         Some("HEAD") => false,
-        _ => return Err(Page::failure("405 Method Not Allowed", "only GET and HEAD are answered here\n")),
+        _ => return Err(Page::failure("405 Method Not Allowed", "only GET and HEAD are supported\n")),
     };
     let target = request.path.unwrap_or_default();
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_read_once_it_is_there() {
+    fn request_is_parsed_once_complete() {
         let whole = b"GET /metrics?x=1 HTTP/1.1\r\nHost: a\r\n\r\n";
         for come in 0..whole.len() {
             assert_eq!(read(&whole[..come]), Ok(None), "after {come} bytes");
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_request_for_a_page_is_told_so() {
+    fn invalid_requests_get_error_responses() {
         assert!(refused(b"POST / HTTP/1.1\r\n\r\n").contains("405 Method Not Allowed\r\n"));
         assert!(refused(b"POST / HTTP/1.1\r\n\r\n").contains("Allow: GET, HEAD\r\n"));
         assert!(refused(b"\x16\x03\x01\x02\0").starts_with("HTTP/1.1 400 "), "TLS");
@@ -171,7 +171,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn strange_bytes_do_no_harm(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+        fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
             let _ = read(&bytes);
             let _ = read(&[b"GET / HTTP/1.1\r\n", &bytes[..]].concat());
         }

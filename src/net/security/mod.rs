@@ -1,4 +1,4 @@
-//! Who is let in over the network, and what is hidden from those on the way.
+//! Authentication and encryption for network connections: SASL, SCRAM, users and TLS.
 
 pub(crate) mod random;
 pub(crate) mod scram;

@@ -1,12 +1,12 @@
-//! SASL as a port is set up for it: in which ways clients may say who they are, and for how long that holds.
+//! The SASL settings of a listener: the enabled mechanisms and the session lifetime.
 
 use std::fmt;
 use std::time::Duration;
 
 use crate::net::security::scram::ScramHash;
 
-/// How clients log in at a port: with the names and passwords of [`Broker::users`](crate::Broker::users). With the
-/// feature `network`.
+/// The SASL settings of a listener. Clients log in with the names and passwords in
+/// [`Broker::users`](crate::Broker::users). Needs the feature `network`.
 ///
 /// ```
 /// use headwater::{Broker, Sasl};
@@ -16,7 +16,7 @@ use crate::net::security::scram::ScramHash;
 /// // security.protocol=SASL_PLAINTEXT, sasl.mechanism=SCRAM-SHA-256
 /// let port = broker.port().sasl(Sasl::scram()).listen("127.0.0.1:0")?;
 ///
-/// // A password that is sent as it is needs TLS.
+/// // PLAIN sends the password in clear text, so it needs TLS.
 /// let refusal = broker.port().sasl(Sasl::scram().and_plain()).listen("127.0.0.1:0").unwrap_err();
 /// assert_eq!(refusal.kind(), "invalid_config");
 /// # Ok(())
@@ -29,14 +29,14 @@ pub struct Sasl {
 }
 
 impl Sasl {
-    /// By SCRAM-SHA-256 and SCRAM-SHA-512: the client proves that it knows its password, and does not say it. Both sides
-    /// prove it, so a client notices a server that is another's.
+    /// Enables SCRAM-SHA-256 and SCRAM-SHA-512. The client proves that it knows the password without sending it. The
+    /// server also authenticates itself, so the client detects an impostor.
     pub fn scram() -> Self {
         Self { mechanisms: vec![SaslMechanism::ScramSha256, SaslMechanism::ScramSha512], session_lifetime: None }
     }
 
-    /// By PLAIN too, for clients that know no better: the password is sent as it is. So the port must have TLS, or be
-    /// [allowed](crate::PortBuilder::allow_insecure) to do without.
+    /// Also enables PLAIN, for clients without SCRAM support. PLAIN sends the password in clear text, so the listener
+    /// needs TLS or [`allow_insecure`](crate::ListenerBuilder::allow_insecure).
     pub fn and_plain(mut self) -> Self {
         if !self.mechanisms.contains(&SaslMechanism::Plain) {
             self.mechanisms.push(SaslMechanism::Plain);
@@ -44,9 +44,9 @@ impl Sasl {
         self
     }
 
-    /// How long a login holds; a connection on which the client has not logged in again by then is closed when it is next
-    /// used. Clients since Kafka 2.2 do it by themselves. Default: as long as the connection lasts. In that time a user
-    /// who was removed stays in.
+    /// Sets how long a login is valid. A connection that has not re-authenticated by then is closed at its next
+    /// request. Clients since Kafka 2.2 re-authenticate automatically. Default: unlimited. A removed user stays
+    /// connected until the login expires.
     #[doc(alias = "connections.max.reauth.ms")]
     pub fn session_lifetime(mut self, lifetime: Duration) -> Self {
         self.session_lifetime = Some(lifetime);
@@ -54,7 +54,7 @@ impl Sasl {
     }
 }
 
-/// A way to log in.
+/// A SASL authentication mechanism.
 ///
 /// ```
 /// assert_eq!(headwater::SaslMechanism::ScramSha256.to_string(), "SCRAM-SHA-256");
@@ -62,11 +62,11 @@ impl Sasl {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[non_exhaustive]
 pub enum SaslMechanism {
-    /// Name and password, as they are.
+    /// `PLAIN`: the client sends its name and password in clear text.
     Plain,
-    /// Proof of a password by SHA-256.
+    /// `SCRAM-SHA-256`: a challenge-response login that does not send the password.
     ScramSha256,
-    /// Proof of a password by SHA-512.
+    /// `SCRAM-SHA-512`: a challenge-response login that does not send the password.
     ScramSha512,
 }
 
@@ -79,7 +79,7 @@ impl SaslMechanism {
         }
     }
 
-    /// `None` where the password itself is said.
+    /// Returns the mechanism's SCRAM hash, or `None` for PLAIN.
     pub(crate) fn scram_hash(self) -> Option<ScramHash> {
         match self {
             Self::Plain => None,

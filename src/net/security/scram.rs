@@ -1,8 +1,10 @@
-//! SCRAM (RFC 5802, RFC 7677), the server's side: a client proves that it knows a password which the server does not.
+//! SCRAM (RFC 5802, RFC 7677): a client proves that it knows a password that the server does not store.
 //!
-//! Four messages: who I am and a nonce; my nonce behind yours, the salt and the iterations; the proof; mine. What is
-//! kept of a password is a [`Credential`]. Whoever steals one can pretend to be this server, and can try passwords at
-//! the price of its iterations, but cannot log in with it.
+//! The exchange has four messages. The client sends its name and a nonce. The server replies with the extended nonce,
+//! the salt and the iteration count. The client sends its proof, and the server sends its own signature.
+//!
+//! The server stores a [`Credential`]. A stolen credential allows impersonating the server and guessing passwords
+//! offline, but is not enough to log in.
 
 use std::fmt;
 
@@ -13,10 +15,10 @@ use pbkdf2::pbkdf2_hmac_array;
 use sha2::{Digest, Sha256, Sha512};
 use subtle::ConstantTimeEq;
 
-/// The fewest iterations that are taken: RFC 7677's, and Kafka's.
+/// The minimum iteration count, as in RFC 7677 and Kafka.
 pub(crate) const ITERATIONS_MIN: u32 = 4096;
 
-/// The hash under a SCRAM mechanism.
+/// The hash function of a SCRAM mechanism.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) enum ScramHash {
     Sha256,
@@ -26,7 +28,7 @@ pub(crate) enum ScramHash {
 impl ScramHash {
     pub(crate) const ALL: [Self; 2] = [Self::Sha256, Self::Sha512];
 
-    /// Kafka's number of the mechanism, in its protocol and on the disk (F-26).
+    /// Returns Kafka's code for the mechanism, which is used on the wire and on disk (F-26).
     pub(crate) fn number(self) -> u8 {
         match self {
             Self::Sha256 => 1,
@@ -34,12 +36,12 @@ impl ScramHash {
         }
     }
 
-    /// The one with this number.
+    /// Returns the hash for Kafka's mechanism code, or `None` if the code is unknown.
     pub(crate) fn from_number(number: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|hash| hash.number() == number)
     }
 
-    /// Bytes of a hash, and so of each key.
+    /// Returns the digest length in bytes, which is also the length of each key.
     pub(crate) fn len(self) -> usize {
         match self {
             Self::Sha256 => 32,
@@ -54,7 +56,7 @@ impl ScramHash {
         }
     }
 
-    /// The HMAC of all parts, one behind the other.
+    /// Returns the HMAC of the concatenated `parts`.
     pub(crate) fn mac(self, key: &[u8], parts: &[&[u8]]) -> Vec<u8> {
         fn mac<M: Mac + KeyInit>(key: &[u8], parts: &[&[u8]]) -> Vec<u8> {
             let mut mac = <M as KeyInit>::new_from_slice(key).expect("HMAC takes keys of any length");
@@ -67,7 +69,7 @@ impl ScramHash {
         }
     }
 
-    /// What a password becomes with salt: the slow part, made so for whoever has to guess.
+    /// Derives the salted password with PBKDF2. This step is slow on purpose, to make guessing expensive.
     pub(crate) fn salted(self, password: &[u8], salt: &[u8], iterations: u32) -> Vec<u8> {
         match self {
             Self::Sha256 => pbkdf2_hmac_array::<Sha256, 32>(password, salt, iterations).to_vec(),
@@ -76,40 +78,40 @@ impl ScramHash {
     }
 }
 
-/// What is kept of a password for one mechanism.
+/// The stored SCRAM verifier of one password for one mechanism.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Credential {
     pub(crate) hash: ScramHash,
     pub(crate) iterations: u32,
     pub(crate) salt: Vec<u8>,
-    /// The hash of what the client proves with.
+    /// RFC 5802's `StoredKey`: the hash of the client key, used to verify the client's proof.
     pub(crate) stored_key: Vec<u8>,
-    /// What this server proves with.
+    /// RFC 5802's `ServerKey`, used to sign the server's final message.
     pub(crate) server_key: Vec<u8>,
 }
 
 impl Credential {
-    /// Takes as long as the iterations take.
+    /// Derives a credential from a password. This runs PBKDF2, so it is slow.
     pub(crate) fn new(hash: ScramHash, password: &[u8], salt: Vec<u8>, iterations: u32) -> Self {
         let salted = hash.salted(password, &salt, iterations);
         Self::of_salted(hash, &salted, salt, iterations)
     }
 
-    /// For a password that was [salted](ScramHash::salted) elsewhere.
+    /// Creates a credential from a password that the client has already [salted](ScramHash::salted).
     pub(crate) fn of_salted(hash: ScramHash, salted: &[u8], salt: Vec<u8>, iterations: u32) -> Self {
         let stored_key = hash.digest(&hash.mac(salted, &[b"Client Key"]));
         let server_key = hash.mac(salted, &[b"Server Key"]);
         Self { hash, iterations, salt, stored_key, server_key }
     }
 
-    /// Whether it is of this password. Takes as long as the iterations take, whatever the answer.
+    /// Returns whether `password` matches this credential. It runs PBKDF2, and takes the same time for either result.
     pub(crate) fn is_of(&self, password: &[u8]) -> bool {
         let offered = Self::new(self.hash, password, self.salt.clone(), self.iterations);
         offered.stored_key.ct_eq(&self.stored_key).into()
     }
 }
 
-/// Without the keys.
+/// Omits the keys.
 impl fmt::Debug for Credential {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { hash, iterations, .. } = self;
@@ -117,18 +119,19 @@ impl fmt::Debug for Credential {
     }
 }
 
-/// A client's first message.
+/// The parsed `client-first-message` of SCRAM.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ClientFirst<'a> {
     pub(crate) user: String,
     nonce: &'a str,
-    /// What stands before the rest, and comes back with the proof.
+    /// The GS2 header, which the client must repeat in its final message.
     header: &'a str,
     rest: &'a str,
 }
 
 impl<'a> ClientFirst<'a> {
-    /// `None` if it is not one, or asks for what is not offered: binding to the channel, or acting for another.
+    /// Parses the message. Returns `None` if it is malformed, requires channel binding, or names another user to act
+    /// as.
     pub(crate) fn read(message: &'a [u8]) -> Option<Self> {
         let message = str::from_utf8(message).ok()?;
         let (binding, behind) = message.split_once(',')?;
@@ -141,12 +144,12 @@ impl<'a> ClientFirst<'a> {
             None => acts_for.is_empty(),
         };
         let is_good = matches!(binding, "n" | "y") && is_itself && !nonce.is_empty();
-        let header = message.strip_suffix(rest).expect("it ends with it");
+        let header = message.strip_suffix(rest).expect("`rest` is a suffix of the message");
         is_good.then_some(Self { user, nonce, header, rest })
     }
 }
 
-/// A name as SCRAM writes it, where a comma ends fields.
+/// Decodes a SCRAM user name, in which `=2C` stands for a comma and `=3D` for an equals sign.
 fn read_name(written: &str) -> Option<String> {
     let mut parts = written.split('=');
     let mut name = String::from(parts.next()?);
@@ -162,20 +165,20 @@ fn read_name(written: &str) -> Option<String> {
     Some(name)
 }
 
-/// A proof that is under way: the server has said its nonce.
+/// The server's state of a SCRAM exchange, between its first message and the client's proof.
 #[derive(Debug)]
 pub(crate) struct Exchange {
     credential: Credential,
-    /// Both, the client's first.
+    /// The client's nonce followed by the server's.
     nonce: String,
-    /// The client's header in base64, as it has to come back.
+    /// The client's GS2 header in base64, which its final message must repeat.
     header: String,
-    /// Both first messages, for the signatures.
+    /// The first messages of client and server, which both signatures cover.
     said: String,
 }
 
 impl Exchange {
-    /// Answers a client's first message. The nonce must be new, of letters and digits.
+    /// Starts an exchange and returns it with the server's first message. `nonce` must be fresh and alphanumeric.
     pub(crate) fn begin(first: &ClientFirst<'_>, credential: Credential, nonce: &str) -> (Self, String) {
         let nonce = format!("{}{nonce}", first.nonce);
         let answer = format!("r={nonce},s={},i={}", STANDARD.encode(&credential.salt), credential.iterations);
@@ -183,12 +186,12 @@ impl Exchange {
         (Self { credential, nonce, header: STANDARD.encode(first.header), said }, answer)
     }
 
-    /// Looks at the client's proof, and gives the server's own; `None` if it proves nothing.
+    /// Verifies the client's proof and returns the server's final message, or `None` if the proof is invalid.
     pub(crate) fn finish(self, message: &[u8]) -> Option<String> {
         let message = str::from_utf8(message).ok()?;
         let (rest, proof) = message.rsplit_once(",p=")?;
         let mut fields = rest.split(',');
-        // The whole nonce: with one that only begins like it, a proof that was overheard might be used again.
+        // Compare the whole nonce. Accepting a partial match could allow a captured proof to be replayed.
         if fields.next()?.strip_prefix("c=")? != self.header || fields.next()?.strip_prefix("r=")? != self.nonce {
             return None;
         }
@@ -202,28 +205,29 @@ impl Exchange {
     }
 }
 
-/// The other side: how a client proves its password, and has the server prove that it knows it too.
+/// The client side of SCRAM: it computes the client's proof and the signature to expect from the server.
 #[cfg(any(test, feature = "cli"))]
 pub(crate) mod client {
     use super::*;
 
-    /// The most iterations that a server may ask for: some seconds' work. Kafka's limit is 16,384.
+    /// The highest iteration count that the client accepts, which takes a few seconds. Kafka's limit is 16,384.
     const ITERATIONS_MAX: u32 = 1 << 20;
 
-    /// A client's proof, and the only answer to it that a server can give who knows the user.
+    /// The client's final message, and the reply that a server with the user's credential must send.
     #[derive(Debug)]
     pub(crate) struct Proof {
         pub(crate) message: String,
         pub(crate) expected: String,
     }
 
-    /// A client's first message.
+    /// Builds the client's first message.
     pub(crate) fn first(user: &str, nonce: &str) -> String {
         format!("n,,n={},r={nonce}", user.replace('=', "=3D").replace(',', "=2C"))
     }
 
-    /// The proof, to the server's answer; `None` if that is none to `first`, or has the password iterated so little that
-    /// whoever listens could guess it.
+    /// Builds the client's proof from the server's first message `answer`. Returns `None` if that message is malformed,
+    /// does not match `first`, or has an iteration count out of range. A low count would let an eavesdropper guess the
+    /// password.
     pub(crate) fn last(hash: ScramHash, password: &[u8], first: &str, answer: &str) -> Option<Proof> {
         let said = first.strip_prefix("n,,")?;
         let (_, own_nonce) = said.split_once(",r=")?;
@@ -255,7 +259,7 @@ mod tests {
     const LAST: &str = "c=biws,r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,\
                         p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=";
 
-    /// RFC 7677's example, after the first two messages.
+    /// Returns the exchange from RFC 7677's example, after the first two messages.
     fn example() -> (Exchange, String) {
         let salt = STANDARD.decode("W22ZaJ0SNY7soEsUEjb6gQ==").unwrap();
         let credential = Credential::new(ScramHash::Sha256, b"pencil", salt, 4096);
@@ -265,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn the_example_of_rfc_7677_comes_out_to_the_letter() {
+    fn exchange_matches_rfc_7677_example() {
         let (exchange, answer) = example();
         let nonce = "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0";
         assert_eq!(answer, format!("r={nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096"));
@@ -275,9 +279,9 @@ mod tests {
         assert_eq!(proof.as_deref(), Some("v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4="));
     }
 
-    /// CVE-2024-56128: Kafka took a proof whose nonce was another.
+    /// Covers CVE-2024-56128, in which Kafka accepted a proof with a different nonce.
     #[test]
-    fn a_proof_with_another_nonce_header_or_password_is_none() {
+    fn proof_with_wrong_nonce_header_or_password_is_rejected() {
         let mut strange = vec![
             LAST.replace("FIlj)hNlF$k0", "FIlj)hNlF$k1"),
             LAST.replace("%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0", ""),
@@ -288,7 +292,7 @@ mod tests {
             LAST.replace(",p=", ",q="),
             String::new(),
         ];
-        // A proof that is right but for the nonce that was signed with it.
+        // A proof that is valid except that it signs a different nonce.
         let (_, answer) = example();
         let other = answer.replace("FIlj)hNlF$k0", "AnotherNonce");
         strange.push(client::last(ScramHash::Sha256, b"pencil", FIRST, &other).unwrap().message);
@@ -299,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn names_may_have_commas_and_nobody_acts_for_another() {
+    fn first_message_unescapes_names_and_rejects_impersonation() {
         let read = |message: &str| ClientFirst::read(message.as_bytes()).map(|first| first.user);
         assert_eq!(read("n,,n=a=2Cb=3Dc,r=x").as_deref(), Some("a,b=c"));
         assert_eq!(read("y,a=a,n=a,r=x,ext=1").as_deref(), Some("a"));
@@ -311,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_credential_knows_its_password_and_does_not_show_its_keys() {
+    fn credential_matches_password_and_debug_hides_keys() {
         for hash in ScramHash::ALL {
             let credential = Credential::new(hash, b"pencil", b"salt".to_vec(), 2);
             assert!(credential.is_of(b"pencil") && !credential.is_of(b"Pencil") && !credential.is_of(b""));
@@ -322,7 +326,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn strange_messages_do_no_harm(first in "[ny]?,?(a=)?,?(n=)?[a-z=,2C]{0,8},?(r=)?.{0,8}", last in ".{0,30}") {
+        fn arbitrary_messages_are_rejected_without_panic(first in "[ny]?,?(a=)?,?(n=)?[a-z=,2C]{0,8},?(r=)?.{0,8}", last in ".{0,30}") {
             let _ = ClientFirst::read(first.as_bytes());
             let credential = Credential::new(ScramHash::Sha256, b"pencil", b"salt".to_vec(), 1);
             let (exchange, _) = Exchange::begin(&ClientFirst::read(FIRST.as_bytes()).unwrap(), credential, "x");

@@ -1,4 +1,4 @@
-//! A certificate authority that lives as long as a test.
+//! A temporary certificate authority for tests.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::net::security::tls::{self, Tls};
 /// Signs certificates.
 pub(crate) struct Authority {
     issuer: Issuer<'static, KeyPair>,
-    /// Its own certificate, in PEM.
+    /// The CA's own certificate, in PEM.
     pub(crate) certificate: String,
 }
 
@@ -34,7 +34,7 @@ impl Authority {
         Self { issuer: Issuer::new(params, key), certificate }
     }
 
-    /// For whoever is reached at `host`, a name or an address.
+    /// Issues a certificate for `host`, which is a DNS name or an IP address.
     pub(crate) fn sign(&self, host: &str) -> Signed {
         self.sign_params(CertificateParams::new([host.to_string()]).expect("made for a test"))
     }
@@ -47,13 +47,13 @@ impl Authority {
         }
     }
 
-    /// What a node at `host` shows, and believes.
+    /// Returns the TLS configuration for a node at `host`: a new certificate, with this CA as the trust root.
     pub(crate) fn tls(&self, host: &str) -> Tls {
         let signed = self.sign(host);
         Tls::pem_bytes(signed.certificate, signed.key, &self.certificate).expect("made for a test")
     }
 
-    /// For a client that believes this authority and has no certificate.
+    /// Returns the configuration for a client that trusts this CA and has no certificate.
     pub(crate) fn stranger(&self) -> Arc<ClientConfig> {
         let mut roots = RootCertStore::empty();
         roots

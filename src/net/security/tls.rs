@@ -1,8 +1,8 @@
-//! TLS as every port here speaks it: the certificate that is shown, and the authorities whose certificates are believed.
+//! TLS configuration for all listeners and clients: the certificate to present and the CAs to trust.
 //!
-//! Each handshake has a configuration of its own, which costs microseconds beside its milliseconds: so what was reloaded
-//! counts from the next connection on. No session is resumed: whoever comes has its certificate checked, and one that
-//! has expired opens nothing.
+//! Each handshake builds its own rustls configuration, so a reload applies to the next connection. That costs
+//! microseconds, while the handshake costs milliseconds. Session resumption is disabled, so every connection has its
+//! certificate verified, including its expiry.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -22,15 +22,15 @@ use crate::platform::fs::Fs;
 use crate::platform::fs::disk::Disk;
 use crate::platform::sync::plain::RwLock;
 
-/// Kafka's names for the three texts.
+/// Kafka's setting names for the three PEM inputs, used in error messages.
 const CERTIFICATE: &str = "ssl.keystore.certificate.chain";
 const KEY: &str = "ssl.keystore.key";
 const AUTHORITIES: &str = "ssl.truststore.certificates";
 
-/// What one side of a connection shows and believes: its certificate and key, and the authorities that sign others'.
-/// With the feature `tls`.
+/// The TLS configuration of one endpoint: its certificate, its private key and the CA certificates that it trusts.
+/// Needs the feature `tls`.
 ///
-/// All three are in PEM. A clone is the same: [`reload`](Self::reload) holds for all of them.
+/// All three are in PEM format. Clones share their state, so [`reload`](Self::reload) affects all of them.
 ///
 /// ```
 /// use headwater::{Error, Tls};
@@ -43,7 +43,7 @@ const AUTHORITIES: &str = "ssl.truststore.certificates";
 /// std::fs::write(path("node-a.key"), &key)?;
 /// let tls = Tls::pem(path("node-a.pem"), path("node-a.key"), path("node-a.pem"))?;
 ///
-/// // The certificate was renewed, and its key is not there yet: what was loaded stays in use.
+/// // If the key does not match the certificate, the reload fails and the old pair stays in use.
 /// std::fs::write(path("node-a.key"), &other_key)?;
 /// assert!(matches!(tls.reload(), Err(Error::InvalidConfig { setting: "ssl.keystore.key", .. })));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -55,11 +55,11 @@ struct Shared {
     certificate: Pem,
     key: Pem,
     authorities: Pem,
-    /// Held for a clone only.
+    /// The loaded certificates. The lock is held only to clone or replace them.
     current: RwLock<Identity>,
 }
 
-/// What was read from the three texts.
+/// The parsed certificate, key and trusted CAs.
 #[derive(Clone)]
 struct Identity {
     provider: Arc<CryptoProvider>,
@@ -67,35 +67,35 @@ struct Identity {
     authorities: Arc<RootCertStore>,
 }
 
-/// Whether the clients of a port have to show a certificate. With the feature `tls`.
+/// Whether a listener's clients must present a certificate. Needs the feature `tls`.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 #[doc(alias = "ssl.client.auth")]
 pub enum ClientAuth {
-    /// Nobody is asked.
+    /// The listener does not request a client certificate.
     #[default]
     None,
-    /// One that is shown has to be good.
+    /// A client certificate is optional, but must be valid if it is presented.
     Requested,
-    /// Who has none that an authority has signed is sent away.
+    /// The listener rejects clients without a certificate signed by a trusted CA.
     Required,
 }
 
 impl Tls {
-    /// From three files: the certificate (with those between it and the authority behind it), its private key without
-    /// a password, and the authorities' certificates.
+    /// Loads three PEM files: the certificate followed by any intermediates, its unencrypted private key, and the
+    /// trusted CA certificates.
     ///
-    /// The certificate has to name the host under which others reach this process.
+    /// The certificate must name the host that peers use to reach this process.
     ///
     /// # Errors
-    /// [`Error::Io`] for a file that cannot be read, [`Error::InvalidConfig`] for one that does not hold what it should,
-    /// or a key that does not belong to the certificate. Both name the file.
+    /// [`Error::Io`] if a file cannot be read. [`Error::InvalidConfig`] if a file has the wrong content, or the key
+    /// does not match the certificate. Both errors name the file.
     pub fn pem(certificate: impl AsRef<Path>, key: impl AsRef<Path>, authorities: impl AsRef<Path>) -> Result<Self> {
         // Absolute, so that a reload finds the same files after the process has changed its working directory.
         let file = |path: &Path| Pem::File(std::path::absolute(path).unwrap_or_else(|_| path.into()));
         Self::load(file(certificate.as_ref()), file(key.as_ref()), file(authorities.as_ref()))
     }
 
-    /// The same from the texts themselves, for those who keep them elsewhere than in files.
+    /// Loads the certificate chain, private key and trusted CA certificates from PEM data in memory instead of files.
     ///
     /// # Errors
     /// [`Error::InvalidConfig`], as for [`pem`](Self::pem).
@@ -113,18 +113,18 @@ impl Tls {
         Ok(Self(Arc::new(Shared { certificate, key, authorities, current })))
     }
 
-    /// Reads the files again, as after a certificate was renewed. Connections that are made from now on show and believe
-    /// what stands there; those that are open stay. Changes nothing where the texts themselves were given.
+    /// Reads the PEM files again, for example after a certificate renewal. New connections use the new certificates,
+    /// and open connections are not affected. Has no effect on a configuration from [`pem_bytes`](Self::pem_bytes).
     ///
     /// # Errors
-    /// As for [`pem`](Self::pem); what was loaded before stays in use.
+    /// As for [`pem`](Self::pem). The previous certificates stay in use.
     pub fn reload(&self) -> Result<()> {
         let identity = Identity::read(&self.0.certificate, &self.0.key, &self.0.authorities)?;
         *self.0.current.write() = identity;
         Ok(())
     }
 
-    /// For one connection that was accepted.
+    /// Builds the rustls configuration for one incoming connection.
     pub(crate) fn server_config(&self, clients: ClientAuth) -> Arc<ServerConfig> {
         let Identity { provider, own, authorities } = self.0.current.read().clone();
         let verifier = || WebPkiClientVerifier::builder_with_provider(authorities, Arc::clone(&provider));
@@ -134,11 +134,9 @@ impl Tls {
             ClientAuth::None => None,
         };
         let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-        let builder = builder.expect("ring knows ciphers of every version");
+        let builder = builder.expect("ring supports the default TLS versions");
         let builder = match verifier {
-            Some(verifier) => {
-                builder.with_client_cert_verifier(verifier.build().expect("there are authorities, and no revocations"))
-            }
+            Some(verifier) => builder.with_client_cert_verifier(verifier.build().expect("there are roots and no CRLs")),
             None => builder.with_no_client_auth(),
         };
         let mut config = builder.with_cert_resolver(own);
@@ -147,11 +145,11 @@ impl Tls {
         Arc::new(config)
     }
 
-    /// For one connection that is made.
+    /// Builds the rustls configuration for one outgoing connection.
     pub(crate) fn client_config(&self) -> Arc<ClientConfig> {
         let Identity { provider, own, authorities } = self.0.current.read().clone();
         let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-        let builder = builder.expect("ring knows ciphers of every version").with_root_certificates(authorities);
+        let builder = builder.expect("ring supports the default TLS versions").with_root_certificates(authorities);
         let mut config = builder.with_client_cert_resolver(own);
         config.resumption = Resumption::disabled();
         Arc::new(config)
@@ -169,24 +167,25 @@ impl Identity {
     fn read(certificate: &Pem, key: &Pem, authorities: &Pem) -> Result<Self> {
         let provider = provider();
         let chain = certificates(CERTIFICATE, certificate)?;
-        // What was wrong with it is not said: the words might quote it.
+        // Omit the parser's error, because it could quote the private key.
         let private = PrivateKeyDer::from_pem_slice(&key.read()?).map_err(|_| {
-            key.refused(KEY, "it holds no private key in PEM, or one with a password, which has to be taken off".into())
+            key.refused(KEY, "no private key found; use PEM format and remove any passphrase from the key".into())
         })?;
-        let own = CertifiedKey::from_der(chain, private, &provider)
-            .map_err(|error| key.refused(KEY, format!("it does not go with the certificate {certificate}: {error}")))?;
+        let own = CertifiedKey::from_der(chain, private, &provider).map_err(|error| {
+            key.refused(KEY, format!("the key does not match the certificate {certificate}: {error}"))
+        })?;
         Ok(Self { provider, own: Arc::new(own.into()), authorities: roots(authorities)? })
     }
 }
 
-/// For a client that believes the authorities in a file, and shows no certificate.
+/// Builds the configuration for a client that trusts the CAs in a PEM file and presents no certificate.
 ///
 /// # Errors
 /// As [`Tls::pem`].
 #[cfg(feature = "cli")]
 pub(crate) fn stranger_config(authorities: &Path) -> Result<Arc<ClientConfig>> {
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-    let builder = builder.expect("ring knows ciphers of every version");
+    let builder = builder.expect("ring supports the default TLS versions");
     let roots = roots(&Pem::File(authorities.into()))?;
     Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()))
 }
@@ -195,31 +194,31 @@ fn roots(authorities: &Pem) -> Result<Arc<RootCertStore>> {
     let mut roots = RootCertStore::empty();
     for root in certificates(AUTHORITIES, authorities)? {
         let added = roots.add(root);
-        added.map_err(|error| authorities.refused(AUTHORITIES, format!("one of them is of no use: {error}")))?;
+        added.map_err(|error| authorities.refused(AUTHORITIES, format!("invalid CA certificate: {error}")))?;
     }
     Ok(Arc::new(roots))
 }
 
-/// What does the arithmetic.
+/// Returns the cryptography provider, which is `ring`.
 #[expect(
     deprecated,
-    reason = "it has no post-quantum key exchange; the provider that has one takes minutes to compile"
+    reason = "ring lacks post-quantum key exchange, but the provider that has it takes minutes to compile"
 )]
 pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-/// One or more certificates.
+/// Parses the certificates in `pem`. Fails if there is none.
 fn certificates(setting: &'static str, pem: &Pem) -> Result<Vec<CertificateDer<'static>>> {
     let found: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem.read()?).collect();
-    let found = found.map_err(|error| pem.refused(setting, format!("it is not PEM: {error}")))?;
+    let found = found.map_err(|error| pem.refused(setting, format!("invalid PEM: {error}")))?;
     if found.is_empty() {
-        return Err(pem.refused(setting, "it holds no certificate in PEM, which begins with BEGIN CERTIFICATE".into()));
+        return Err(pem.refused(setting, "no certificate found; expected a PEM block with BEGIN CERTIFICATE".into()));
     }
     Ok(found)
 }
 
-/// Where a text comes from.
+/// The source of PEM data: a file, or bytes in memory.
 enum Pem {
     File(PathBuf),
     Given(Box<[u8]>),
@@ -238,7 +237,7 @@ impl Pem {
     }
 }
 
-/// Never the text itself: one of them is a private key.
+/// Shows the path or the length but never the content, which may be a private key.
 impl fmt::Display for Pem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -255,7 +254,7 @@ mod tests {
     use tokio_rustls::rustls::pki_types::ServerName;
     use tokio_rustls::rustls::{self, ClientConnection, ServerConnection};
 
-    /// A handshake without a network between the two.
+    /// Runs a TLS handshake in memory.
     fn shake(client: Arc<ClientConfig>, server: Arc<ServerConfig>) -> std::result::Result<(), rustls::Error> {
         let mut client = ClientConnection::new(client, ServerName::try_from("node-a").unwrap())?;
         let mut server = ServerConnection::new(server)?;
@@ -279,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_no_certificate_comes_in_only_where_none_is_required() {
+    fn client_without_certificate_is_rejected_only_when_required() {
         let authority = Authority::new("ours");
         let node = authority.tls("node-a");
         for clients in [ClientAuth::Required, ClientAuth::Requested, ClientAuth::None] {
@@ -295,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_reloaded_counts_for_the_next_connection_and_a_bad_file_for_none() {
+    fn reload_applies_to_next_connection_and_ignores_bad_files() {
         let (old, new) = (Authority::new("old"), Authority::new("new"));
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
@@ -317,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_used_is_named_with_its_file_and_never_quoted() {
+    fn errors_name_the_file_without_quoting_it() {
         let authority = Authority::new("ours");
         let (one, other) = (authority.sign("a"), authority.sign("a"));
         let dir = tempfile::tempdir().unwrap();
@@ -334,7 +333,7 @@ mod tests {
             (Tls::pem(&missing, &key, &certificate), "missing.pem", "cannot read"),
             (Tls::pem(&key, &key, &certificate), "a.key", "no certificate"),
             (Tls::pem(&certificate, &certificate, &certificate), "a.pem", "no private key"),
-            (Tls::pem(&certificate, &other_key, &certificate), "other.key", "does not go with the certificate"),
+            (Tls::pem(&certificate, &other_key, &certificate), "other.key", "does not match the certificate"),
             (Tls::pem(&certificate, &key, &key), "a.key", "no certificate"),
         ];
         for (refused, file, reason) in refusals {

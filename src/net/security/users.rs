@@ -1,4 +1,4 @@
-//! Users: who may log in at a port, and what is kept of their passwords, as the ledger `__users` (F-26).
+//! SASL users and their SCRAM credentials, persisted in the state store `__users` (F-26).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,26 +18,26 @@ const KEY_CREDENTIAL: u16 = 1; // F-26
 const KEY_SECRET: u16 = 2; // F-26
 const VALUE: u16 = 1; // F-26
 
-const MALFORMED: Strange = Strange::Malformed("it is not what is kept of a password");
+const MALFORMED: Strange = Strange::Malformed("it is not a valid SCRAM credential record");
 
-/// The longest name in bytes. Kafka has no limit; no name is that long.
+/// Maximum length of a user name in bytes. Kafka has no limit, but real names are far shorter.
 const NAME_LEN_MAX: usize = 249;
-/// Bytes of the salt of passwords that are set here.
+/// Length in bytes of the salts that this crate generates.
 pub(crate) const SALT_LEN: usize = 16;
 
 impl Broker {
-    /// Who may log in at this broker's ports, by name and password: see [`Sasl`](crate::Sasl). With the feature
-    /// `network`.
+    /// Returns a handle to manage the users that can log in to this broker's listeners: see [`Sasl`](crate::Sasl).
+    /// Needs the feature `network`.
     pub fn users(&self) -> Users {
         Users { broker: self.clone() }
     }
 }
 
-/// The users of a broker, kept with it. Of a password there is only what checks it: PBKDF2 with 4,096 rounds of SHA-256
-/// and of SHA-512, as SCRAM wants it.
+/// Manages a broker's SASL users, which are stored in its data directory. Passwords are never stored, only SCRAM
+/// credentials derived with 4,096 PBKDF2 iterations of SHA-256 and of SHA-512.
 ///
-/// What is changed here holds for whoever logs in from then on. Who is in stays, up to the port's
-/// [session lifetime](crate::Sasl::session_lifetime).
+/// Changes apply to later logins. Authenticated connections stay open until the listener's [session
+/// lifetime](crate::Sasl::session_lifetime) ends.
 ///
 /// ```
 /// use headwater::Broker;
@@ -47,7 +47,7 @@ impl Broker {
 /// assert_eq!(broker.users().list()?[0].name, "billing");
 ///
 /// assert!(broker.users().remove("billing")?);
-/// assert!(!broker.users().remove("billing")?); // nobody is called so any more
+/// assert!(!broker.users().remove("billing")?); // the user no longer exists
 /// assert_eq!(broker.users().add("billing", "").unwrap_err().kind(), "invalid_config");
 /// # Ok(())
 /// # }
@@ -57,35 +57,37 @@ pub struct Users {
     broker: Broker,
 }
 
-/// A user, as [`Users::list`] tells of one.
+/// A SASL user, as returned by [`Users::list`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct User {
-    /// As the client says it when it logs in.
+    /// The user name that the client logs in with.
     pub name: String,
-    /// How the user can log in. Somebody whose password was set by Kafka's tools may have one way only.
+    /// The SCRAM mechanisms for which the user has credentials. A user created with Kafka's tools may have only one.
     pub mechanisms: Vec<SaslMechanism>,
 }
 
 impl Users {
-    /// Adds a user, or gives one that is there another password. When it returns it is on the disk.
+    /// Adds a user, or changes the password of an existing user. The change is on disk when the call returns.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] for an empty password, and for a name that is empty, has more than 249 bytes or a
-    /// control character. [`Error::Denied`] to whoever may not `Alter` the cluster, and to all but super users if the user
-    /// is one, or as long as there are super users and no ACLs. [`Error::Closed`], [`Error::StorageFull`], [`Error::Io`]:
-    /// nothing has changed. [`Error::Fenced`]: it holds, and may not after a power
-    /// cut. [`Error::Timeout`] without most nodes of a cluster: it may hold yet.
+    /// - [`Error::InvalidConfig`] for an empty password, or a name that is empty, longer than 249 bytes or has a
+    ///   control character.
+    /// - [`Error::Denied`] if the caller may not `Alter` the cluster. Only a super user may change a super user, or
+    ///   change any user while there are super users but no ACLs.
+    /// - [`Error::Closed`], [`Error::StorageFull`], [`Error::Io`]: nothing has changed.
+    /// - [`Error::Fenced`]: the change is in effect, but a power failure may undo it.
+    /// - [`Error::Timeout`] if the cluster has no quorum: the change may still take effect.
     pub fn add(&self, name: &str, password: impl AsRef<[u8]>) -> Result<()> {
         let password = password.as_ref();
         let refuse =
             |setting, value: String, limit: &str| Err(Error::InvalidConfig { setting, value, limit: limit.into() });
         if !is_name(name) {
             let name: String = name.chars().take(300).collect();
-            return refuse("user", format!("{name:?}"), "1 to 249 bytes without control characters are allowed");
+            return refuse("user", format!("{name:?}"), "must be 1 to 249 bytes without control characters");
         }
         if password.is_empty() {
-            return refuse("password", "nothing".into(), "at least one character is allowed");
+            return refuse("password", "nothing".into(), "must not be empty");
         }
         self.broker.caller().check_alter_user(name)?;
         let credential = |hash| Ok(Credential::new(hash, password, random::<SALT_LEN>()?.to_vec(), ITERATIONS_MIN));
@@ -93,7 +95,7 @@ impl Users {
         alter(&self.broker, name, &[], credentials).map(drop)
     }
 
-    /// Removes a user; false if there is none of that name. When it returns it is on the disk.
+    /// Removes a user, and returns `false` if there is no such user. The change is on disk when the call returns.
     ///
     /// # Errors
     /// As [`add`](Self::add).
@@ -102,10 +104,11 @@ impl Users {
         alter(&self.broker, name, &ScramHash::ALL, Vec::new())
     }
 
-    /// All users, in the order of their names.
+    /// Returns all users, sorted by name.
     ///
     /// # Errors
-    /// [`Error::Denied`] to whoever may not `Describe` the cluster, [`Error::Closed`], and why they cannot be read.
+    /// [`Error::Denied`] if the caller may not `Describe` the cluster, [`Error::Closed`], or any error from reading the
+    /// stored users.
     pub fn list(&self) -> Result<Vec<User>> {
         self.broker.caller().check(Operation::Describe, &Resource::CLUSTER)?;
         let user = |(name, credentials): (String, Vec<Credential>)| User {
@@ -116,16 +119,17 @@ impl Users {
     }
 }
 
-/// Whether somebody may be called so. It may come back in logs and on terminals.
+/// Returns whether `name` is a valid user name. Control characters are excluded because names appear in logs and
+/// terminals.
 pub(crate) fn is_name(name: &str) -> bool {
     (1..=NAME_LEN_MAX).contains(&name.len()) && !name.contains(char::is_control)
 }
 
-/// The one ledger of a broker, once somebody has asked for it.
+/// The broker's credential store, opened on first use.
 #[derive(Default)]
 struct Opened(Mutex<Option<Arc<Ledger<Credentials>>>>);
 
-/// What is kept of passwords. Nothing is made for the asking.
+/// Returns the broker's credential store. Its topic is not created until the first write.
 ///
 /// # Errors
 /// As [`Ledger::open`]; [`Error::Closed`].
@@ -140,8 +144,8 @@ pub(crate) fn ledger(broker: &Broker) -> Result<Arc<Ledger<Credentials>>> {
     Ok(Arc::clone(opened.insert(Arc::new(ledger))))
 }
 
-/// Takes some of a user's credentials away and keeps others, and waits until that is on the disk. False, and nothing is
-/// done, if some were to go and none of them is there.
+/// Deletes a user's credentials for the hashes in `gone`, stores those in `new`, and waits until that is on disk.
+/// Returns `false` and changes nothing if `gone` is not empty and the user has none of those credentials.
 ///
 /// # Errors
 /// As [`Ledger::change`].
@@ -160,22 +164,22 @@ pub(crate) fn alter(broker: &Broker, name: &str, gone: &[ScramHash], new: Vec<Cr
     Ok(is_done)
 }
 
-/// What is kept of all passwords.
+/// The SCRAM credentials of all users.
 #[derive(Debug)]
 pub(crate) struct Credentials(Mutex<Kept>);
 
-/// Guards only itself.
+/// The data behind the credentials' lock, which is a leaf lock.
 #[derive(Debug)]
 struct Kept {
     by_name: BTreeMap<(String, ScramHash), Credential>,
-    /// What the credentials of nobody are made of.
+    /// The key from which fake credentials for unknown users are derived.
     secret: Secret,
     is_secret_noted: bool,
 }
 
 type Secret = [u8; 32];
 
-/// What holds from here on, or does no more.
+/// One changelog entry: a stored credential, a deleted credential, or the secret.
 pub(crate) enum Entry {
     Holds(String, Credential),
     Gone(String, ScramHash),
@@ -183,13 +187,13 @@ pub(crate) enum Entry {
 }
 
 impl Credentials {
-    /// Nobody's. The secret is replaced by the one that was noted before, if one was.
+    /// Creates an empty table. Replaying the changelog replaces `secret` with the persisted one, if there is one.
     fn new(secret: Secret) -> Self {
         Self(Mutex::new(Kept { by_name: BTreeMap::new(), secret, is_secret_noted: false }))
     }
 
-    /// What is kept of a user's password. Of somebody who is not there it is made up: always the same, and fitting none.
-    /// So a stranger who asks does not learn who is there; it takes as long, too.
+    /// Returns a user's credential. For an unknown user it returns a stable fake that matches no password and takes as
+    /// long to compute, so that a client cannot find out which users exist.
     pub(crate) fn credential(&self, name: &str, hash: ScramHash) -> Credential {
         let kept = self.0.lock();
         let made_up = |what: &[u8]| hash.mac(&kept.secret, &[what, name.as_bytes()]);
@@ -199,13 +203,14 @@ impl Credentials {
         kept.by_name.get(&(name.into(), hash)).cloned().unwrap_or(nobody)
     }
 
-    /// The same for somebody who says the password itself, whichever hash there is.
+    /// Returns a credential for checking a PLAIN login, with any hash that the user has. For an unknown user it returns
+    /// a fake.
     pub(crate) fn any_credential(&self, name: &str) -> Credential {
         let hash = ScramHash::ALL.into_iter().find(|hash| self.has(name, *hash));
         self.credential(name, hash.unwrap_or(ScramHash::Sha256))
     }
 
-    /// All users with what is kept of their passwords, in the order of their names.
+    /// Returns all users with their credentials, sorted by name.
     pub(crate) fn list(&self) -> Vec<(String, Vec<Credential>)> {
         let mut users: Vec<(String, Vec<Credential>)> = Vec::new();
         for ((name, _), credential) in &self.0.lock().by_name {
@@ -221,7 +226,8 @@ impl Credentials {
         self.0.lock().by_name.contains_key(&(name.into(), hash))
     }
 
-    /// To be noted with the first user, so that it is the same from then on.
+    /// Returns the secret's entry if it is not persisted yet. It is written with the first user, so fake credentials
+    /// survive restarts.
     fn unnoted_secret(&self) -> Option<Entry> {
         let kept = self.0.lock();
         (!kept.is_secret_noted).then_some(Entry::Secret(kept.secret))
@@ -310,7 +316,7 @@ mod tests {
 
     /// F-26.
     #[test]
-    fn a_password_is_noted_as_the_format_says() {
+    fn credential_encoding_matches_documented_format() {
         let credential = Credential::new(ScramHash::Sha256, b"pencil", b"salt".to_vec(), 4096);
         let Change { key, value } = Credentials::encode(&Entry::Holds("user".into(), credential.clone()));
         assert_eq!(key, b"\x01\0\x01user");
@@ -325,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_that_was_added_is_there_after_a_power_cut_and_the_password_is_nowhere() {
+    fn user_survives_power_failure_and_password_is_not_stored() {
         let machine = Simulated::new(1).without_write_back();
         let broker = open(&machine);
         broker.users().add("alice", "open sesame").unwrap();
@@ -350,9 +356,9 @@ mod tests {
         }
     }
 
-    /// Somebody who asks twice, or again after a restart, must not learn who is there.
+    /// Repeating a login attempt, even after a restart, must not reveal whether a user exists.
     #[test]
-    fn nobody_has_a_salt_of_their_own_that_stays() {
+    fn unknown_users_get_distinct_stable_salts() {
         let machine = Simulated::new(2);
         let broker = open(&machine);
         let ask = |broker: &Broker, name| ledger(broker).unwrap().table().any_credential(name);
@@ -370,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_made_for_the_asking() {
+    fn reading_users_creates_no_topic() {
         let broker = Broker::in_memory().unwrap();
         assert_eq!(broker.users().list().unwrap(), []);
         assert!(!broker.users().remove("alice").unwrap());
@@ -378,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_may_alter_the_cluster_alters_users() {
+    fn managing_users_requires_cluster_permission() {
         let broker = Broker::builder().in_memory().deny_by_default().open().unwrap();
         let plugin = broker.as_principal(Principal::user("plugin")).unwrap();
         let refused = [

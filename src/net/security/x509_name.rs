@@ -1,4 +1,4 @@
-//! The subject of a certificate in the words of RFC 2253, as Kafka names whoever shows one: `CN=billing,O=Example,C=CH`.
+//! Formats a certificate's subject as an RFC 2253 name, which Kafka uses as the principal: `CN=billing,O=Example,C=CH`.
 
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use x509_parser::asn1_rs::{Tag, ToDer};
@@ -48,7 +48,7 @@ fn format_attribute(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
     Some(formatted)
 }
 
-/// Escapes what Java escapes, so that a name is the same in an ACL that was made for Kafka.
+/// Appends `text` with the same escaping as Java, so that principals match ACLs written for Kafka.
 fn push_escaped(words: &mut String, text: &str) {
     let (begin, end) = (text.len() - text.trim_start_matches(' ').len(), text.trim_end_matches(' ').len());
     for (at, letter) in text.char_indices() {
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subject_reads_as_kafka_writes_it() {
+    fn subject_is_formatted_like_kafka() {
         let attributes = vec![
             (DnType::CountryName, DnValue::PrintableString("CH".try_into().unwrap())),
             (DnType::OrganizationName, " Löwe & Söhne, Bern ".into()),
@@ -99,13 +99,13 @@ mod tests {
     }
 
     #[test]
-    fn a_name_cannot_pretend_to_be_more_than_one() {
+    fn separators_in_a_value_are_escaped() {
         let forged = of(vec![(DnType::CommonName, "billing,O=Example".into())]);
         assert_eq!(forged.as_deref(), Some(r"CN=billing\,O\=Example"));
     }
 
     #[test]
-    fn lengths_that_lie_are_no_values() {
+    fn invalid_der_lengths_are_rejected() {
         for bytes in
             [&[0x30][..], &[0x30, 5, 1], &[0x30, 0x82, 1], &[0x30, 0x89, 255, 255, 255, 255, 255, 255, 255, 255, 255]]
         {
