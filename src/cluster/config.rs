@@ -1,4 +1,4 @@
-//! How a node takes part in a cluster.
+//! Configuration of a cluster node.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -10,41 +10,43 @@ use crate::common::types::check_name;
 #[cfg(feature = "tls")]
 use crate::net::security::tls::Tls;
 
-/// A node's part in a cluster, for [`BrokerBuilder::cluster`](crate::BrokerBuilder::cluster).
+/// The configuration of one cluster node, passed to [`BrokerBuilder::cluster`](crate::BrokerBuilder::cluster).
 #[derive(Clone, Debug)]
 pub struct Cluster {
     pub(crate) name: String,
-    /// Where the other nodes reach this one.
+    /// The advertised address, at which other nodes reach this node.
     pub(crate) address: String,
-    /// Any port would do, so that nobody can have known it by that address before.
+    /// True if the OS chose the port (port 0), so no existing cluster can know this node by its address.
     pub(crate) is_address_new: bool,
-    /// Where it listens, if that is elsewhere.
+    /// The bind address, if it differs from the advertised address.
     pub(crate) listens: Option<String>,
-    /// Where others may be found, this one perhaps among them.
+    /// Addresses to contact when bootstrapping or joining. May include this node's own address.
     pub(crate) seeds: Vec<String>,
-    /// How many nodes found a cluster together.
+    /// The number of initial members that bootstrap the cluster together.
     pub(crate) expect: u32,
-    /// How many groups decide; one for each founder, two at least, unless told otherwise.
+    /// The number of Raft groups. `None` means one per initial member, at least 2 and at most 64.
     pub(crate) shards: Option<u32>,
-    /// How many members vote in a shard, and have its records.
+    /// The number of nodes that vote in each shard and store its records.
     pub(crate) replication_factor: u32,
-    /// How long somebody waits for a majority at most.
+    /// The longest time a request waits for a quorum.
     pub(crate) patience: Duration,
     pub(crate) log_segment_bytes: u64,
-    /// Bytes a second.
+    /// The rate limit for fetching missing records, in bytes per second.
     pub(crate) catch_up_rate: Option<NonZeroU64>,
-    /// How long it goes by ACLs and users that may be others by now.
+    /// How long the node trusts its cached ACLs and users without confirmation from a quorum.
     pub(crate) rules_max_age: Duration,
-    /// Between two readings of all that it has.
+    /// The pause between two scrubs, each of which reads all local records. `None` disables scrubbing.
     pub(crate) scrub_interval: Option<Duration>,
-    /// The cluster of which only this node is left.
+    /// The ID of the cluster that has lost its quorum, if this node is to force a new cluster.
     pub(crate) lost: Option<String>,
     security: Option<PeerSecurity>,
 }
 
 impl Cluster {
-    /// `name` is the node's, and no other's; `address` is where it listens and where the others reach it: host and port.
-    /// Port 0 is any that is free, for nodes that are nobody's seed.
+    /// Creates the configuration of a node. `name` must be unique in the cluster. `address` is the `host:port` on which
+    /// the node listens and at which other nodes reach it.
+    ///
+    /// Port 0 selects any free port, which only suits a node that no other node uses as a seed.
     pub fn new(name: impl Into<String>, address: impl Into<String>) -> Self {
         Self {
             name: name.into(),
@@ -65,44 +67,51 @@ impl Cluster {
         }
     }
 
-    /// Where it listens, if the others reach it by another address: behind a forwarded port, or on all of a host's
-    /// addresses (`0.0.0.0:7400`). Default: the address that it was made with.
+    /// Sets the bind address, if it differs from the address that other nodes connect to: for example behind port
+    /// forwarding, or to listen on all interfaces (`0.0.0.0:7400`). Default: the address passed to [`new`](Self::new).
     #[doc(alias = "listeners")]
     pub fn listen(mut self, address: impl Into<String>) -> Self {
         self.listens = Some(address.into());
         self
     }
 
-    /// Addresses of nodes that may be there already, or come; this one's may be among them. A node that has no place yet
-    /// asks them for one. Default: none, so that it founds a cluster of its own.
+    /// Sets the addresses of nodes to contact when this node is not yet a member of a cluster. The seeds need not be
+    /// running yet, and may include this node. Default: none, so the node bootstraps a cluster of its own.
     pub fn seeds(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.seeds = addresses.into_iter().map(Into::into).collect();
         self
     }
 
-    /// How many nodes found the cluster together, if none is there: the first so many seeds, which must be the same for
-    /// all. Fewer wait. Default: 1, which on a fixed port first listens for three seconds whether a cluster misses it.
+    /// Sets how many nodes bootstrap the cluster together if none exists yet. The initial members are the first `nodes`
+    /// seeds, which must be the same on every node. Bootstrap waits until all of them are running.
+    ///
+    /// Default: 1. A single initial member with a fixed port first waits three seconds, in case an existing cluster
+    /// contacts it as a former member; it then joins that cluster instead.
     pub fn bootstrap_expect(mut self, nodes: u32) -> Self {
         self.expect = nodes;
         self
     }
 
-    /// In how many groups the partitions are divided; each has a leader, and so the work of leading is shared. It is
-    /// decided when the cluster is founded, and stays. Default: one for each founder, two at least: what is sent to one
-    /// shard at the same time shares its syncs.
+    /// Sets the number of shards. A shard is a Raft group that replicates a subset of the partitions. Each shard has
+    /// its own leader, which spreads the leaders' work over the nodes.
+    ///
+    /// The number is fixed at bootstrap. Default: one per initial member, at least 2 and at most 64. Fewer shards need
+    /// fewer fsyncs, because concurrent sends to one shard share an fsync.
     pub fn shards(mut self, shards: u32) -> Self {
         self.shards = Some(shards);
         self
     }
 
-    /// How many members have each shard and vote in it, where there are as many: 3, of which one may be lost, or 5, of which
-    /// two may. Members beyond that number make the cluster larger: each has a part of the [shards](Self::shards), and reads
-    /// the rest from the others. Give all founders the same; it is decided then, and stays. Default: 5.
+    /// Sets how many nodes store each shard and vote in it, if the cluster has that many: 3, which tolerates the loss
+    /// of one node, or 5, which tolerates two. In a larger cluster each node stores some of the [shards](Self::shards)
+    /// and reads the rest from other nodes.
+    ///
+    /// Give all initial members the same value. It is fixed at bootstrap. Default: 5.
     ///
     /// ```
-    /// use headwater::{Broker, Cluster};
+    /// use headwater::{Broker, ClusterConfig};
     /// let open = |factor| {
-    ///     let cluster = Cluster::new("a", "127.0.0.1:0").shards(12).replication_factor(factor).insecure();
+    ///     let cluster = ClusterConfig::new("a", "127.0.0.1:0").shards(12).replication_factor(factor).insecure();
     ///     Broker::builder().in_memory().cluster(cluster).open()
     /// };
     /// assert!(open(3).is_ok());
@@ -114,67 +123,73 @@ impl Cluster {
         self
     }
 
-    /// How long a send or a change waits for a majority at most. Default: 30 seconds.
+    /// Sets how long a send or an administrative change waits for a quorum before it times out. Default: 30 seconds.
     #[doc(alias = "delivery.timeout.ms")]
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
         self.patience = timeout;
         self
     }
 
-    /// Size of the files in which a node keeps what is decided until it is done and safe, in bytes; it has four or five
-    /// of them. Default: 64 MiB.
+    /// Sets the segment size of the node's Raft log, in bytes. The log keeps entries until they are applied and their
+    /// effects are on disk, and normally has four or five segments. Default: 64 MiB.
     #[doc(alias = "metadata.log.segment.bytes")]
     pub fn log_segment_bytes(mut self, bytes: u64) -> Self {
         self.log_segment_bytes = bytes;
         self
     }
 
-    /// How many bytes a second this node fetches at most of the records that it lacks, when it has joined, was away for long
-    /// or gets a shard. A limit spares the others' disks and links; below the rate of the producers the node never catches
-    /// up. Default: none.
+    /// Limits the rate at which this node fetches missing records after it joins, returns from a long absence or is
+    /// assigned a shard. A limit protects the disks and network of the other nodes, but the node never catches up if
+    /// the limit is below the producers' rate. Default: no limit.
     #[doc(alias = "follower.replication.throttled.rate")]
     pub fn catch_up_rate(mut self, bytes_per_second: NonZeroU64) -> Self {
         self.catch_up_rate = Some(bytes_per_second);
         self
     }
 
-    /// How long a node that is cut off from most others goes by the ACLs and users that it knows; they may have been changed
-    /// there. Behind that it allows nobody anything but super users, and closes the connections of Kafka's clients, who go
-    /// to other nodes. Only where there are ACLs or users. Default: 30 seconds; at least 2.
+    /// Sets how long a node that has lost contact with a quorum keeps trusting its cached ACLs and users, which may
+    /// have changed meanwhile. After that time the node authorizes only super users and closes the connections of Kafka
+    /// clients, which then move to other nodes.
+    ///
+    /// Has no effect unless the cluster has ACLs or users. Default: 30 seconds; minimum: 2 seconds.
     #[doc(alias = "broker.session.timeout.ms")]
     pub fn rules_max_age(mut self, age: Duration) -> Self {
         self.rules_max_age = age;
         self
     }
 
-    /// How long a node rests, after its start and after each time, before it reads all its records, at about 4 MiB a
-    /// second: so damage is found and repaired where nobody else reads. `None`: never. Default: an hour.
+    /// Sets how long the node waits, after startup and after each scrub, before it scrubs again. A scrub reads all
+    /// local records at about 4 MiB per second, so that corruption is found and repaired even in data that no consumer
+    /// reads. `None` disables scrubbing. Default: one hour.
     pub fn scrub_interval(mut self, interval: impl Into<Option<Duration>>) -> Self {
         self.scrub_interval = interval.into();
         self
     }
 
-    /// **The last resort**, for when most nodes are lost for ever: this one goes on alone, with what it has, as a cluster of
-    /// its own. What others had decided and it had not heard of is lost, though it was acked. `lost` is the id of the
-    /// cluster that there was, as [`ClusterStatus::cluster`](crate::ClusterStatus::cluster) has it; the new one has
-    /// another, so that nodes of the old one are refused: they join with empty directories.
+    /// Forces a new single-node cluster from this node's data. **This is a last resort that can lose acknowledged
+    /// records**: use it only when a majority of the nodes is permanently lost. Anything that was committed but had not
+    /// reached this node is lost.
     ///
-    /// Opening is refused where the node belongs to another cluster, and so the second time: take the call out again.
-    /// [`cluster`](mod@crate::docs::cluster) says how to choose the node.
+    /// `lost` is the ID of the old cluster, as reported by [`ClusterStatus::cluster`](crate::ClusterStatus::cluster).
+    /// The new cluster gets a new ID, so it rejects other nodes of the old cluster; they can join with empty data
+    /// directories.
+    ///
+    /// Opening fails if the node does not belong to cluster `lost`. That includes the next start after a recovery, so
+    /// remove this call afterwards. The [`cluster`](mod@crate::docs::cluster) guide explains how to choose the node.
     #[doc(alias = "unclean.leader.election.enable")]
     pub fn recover_alone(mut self, lost: impl Into<String>) -> Self {
         self.lost = Some(lost.into());
         self
     }
 
-    /// Nodes show each other certificates, and nobody on the way reads along.
+    /// Uses mutual TLS between nodes: connections are encrypted, and both ends present a certificate.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, tls: Tls) -> Self {
         self.security = Some(PeerSecurity::Tls(tls));
         self
     }
 
-    /// Nodes talk in the clear, and believe whoever comes: for a network where nobody else is, and for tests.
+    /// Disables encryption and authentication between nodes. Use this only on a trusted private network or in tests.
     pub fn insecure(mut self) -> Self {
         self.security = Some(PeerSecurity::Insecure);
         self
@@ -184,7 +199,7 @@ impl Cluster {
         self.security.clone().ok_or_else(|| Error::InvalidConfig {
             setting: "cluster",
             value: self.name.clone(),
-            limit: "how the nodes trust each other must be said: `tls`, or `insecure` where nobody else is".into(),
+            limit: "no security is configured between nodes; call `tls`, or `insecure` on a trusted network".into(),
         })
     }
 
@@ -192,31 +207,31 @@ impl Cluster {
         const SHARDS_MAX: u32 = 1024;
         check_name("node name", &self.name)?;
         self.security()?;
-        // It is a log like those of topics, but for entries that need segments of their own.
+        // The Raft log has the same limits as a topic's log, except that an oversized entry gets its own segment.
         let log = TopicConfig { segment_bytes: self.log_segment_bytes, max_message_bytes: 1024, ..Default::default() };
         log.check()?;
         let refuse =
             |setting, value: u32, limit: String| Err(Error::InvalidConfig { setting, value: value.to_string(), limit });
         const RULES_AGE_MIN: Duration = Duration::from_secs(2);
         if self.rules_max_age < RULES_AGE_MIN {
-            let (value, limit) = (format!("{:?}", self.rules_max_age), "at least 2 seconds are allowed".into());
+            let (value, limit) = (format!("{:?}", self.rules_max_age), "must be at least 2 seconds".into());
             return Err(Error::InvalidConfig { setting: "rules_max_age", value, limit });
         }
         if ![3, 5].contains(&self.replication_factor) {
-            return refuse("replication_factor", self.replication_factor, "3 and 5 are allowed".into());
+            return refuse("replication_factor", self.replication_factor, "must be 3 or 5".into());
         }
         let known = self.founders().len();
         if self.expect as usize != known {
-            let limit = format!("it is the number of nodes that found the cluster, and {known} are named");
+            let limit = format!("must equal the number of initial members, but the seeds provide {known}");
             return refuse("bootstrap_expect", self.expect, limit);
         }
         if let Some(shards) = self.shards.filter(|shards| !(1..=SHARDS_MAX).contains(shards)) {
-            return refuse("shards", shards, format!("1 to {SHARDS_MAX} are allowed"));
+            return refuse("shards", shards, format!("must be from 1 to {SHARDS_MAX}"));
         }
         Ok(())
     }
 
-    /// The same with the port that it was given, if any would do.
+    /// Replaces port 0 in the advertised address with the port that the OS assigned.
     pub(crate) fn listening_on(mut self, port: u16) -> Self {
         if let Some(host) = self.address.strip_suffix(":0") {
             self.address = format!("{host}:{port}");
@@ -225,7 +240,7 @@ impl Cluster {
         self
     }
 
-    /// Where those are who found a cluster, if there is none: the first seeds, or this node alone.
+    /// Returns the addresses of the initial members: the first `expect` seeds, or only this node if there are no seeds.
     pub(crate) fn founders(&self) -> Vec<String> {
         match self.seeds.is_empty() {
             true => vec![self.address.clone()],
@@ -233,10 +248,10 @@ impl Cluster {
         }
     }
 
-    /// The number of shards of a cluster that so many nodes found.
+    /// Returns the number of shards for a new cluster with `nodes` initial members.
     pub(crate) fn shards_for(&self, nodes: usize) -> u32 {
-        // One for each to lead. With more, sends share fewer syncs: half as many shards take half as much again. One that is
-        // alone may get company.
+        // One shard for each node to lead. More shards share fewer fsyncs: halving their number raises throughput by
+        // about half. A single node gets two, because other nodes may join later.
         self.shards.unwrap_or(nodes.clamp(2, 64) as u32)
     }
 }

@@ -1,5 +1,5 @@
-//! The end of a [recovery](crate::cluster::node::unsafe_recovery): what a node that goes on alone does once its replicas run, before
-//! anybody uses it.
+//! The last step of an [unsafe recovery](crate::cluster::node::unsafe_recovery). It runs after the node's Raft replicas
+//! have started and before the node serves any client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,36 +11,38 @@ use crate::cluster::node::Node;
 use crate::common::error::{Error, Result};
 use crate::kafka::cluster_view::Nodes;
 
-/// Between two looks at how far the replicas are.
+/// The interval at which the replicas' progress is polled.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Sets groups back, closes the past, and only then notes that the recovery is over.
+/// Rewinds group offsets that are past the log end (RECOVERY-5), purges the old metadata log (RECOVERY-6), and only
+/// then persists that the recovery is complete (RECOVERY-1).
 ///
 /// # Errors
-/// [`Error::Timeout`], or why the node has failed.
+/// [`Error::Timeout`], or the error with which the node has failed.
 pub(crate) fn resume(broker: &Broker, node: &Arc<Node>) -> Result<()> {
     wait_for(node, until_leading(Arc::clone(node)))?;
     for listed in unless_damaged(broker.groups())? {
-        // Its members may be beyond the end of what is left, and offsets are set only for an empty group.
+        // Restored members may be positioned past the new log end, and only an empty group's offsets can be set.
         broker.all_groups().evict_restored(&listed.group)?;
         unless_damaged(broker.group(&listed.group).rewind_to_ends())?;
     }
     wait_for(node, close_the_past(Arc::clone(node)))
 }
 
-/// Nobody is left to repair a journal. Whoever needs it is told so, and it keeps nobody from the records.
+/// Maps a corruption error to the default value. No other replica is left to repair a corrupt changelog, so it must not
+/// block access to the records. Later calls that need the changelog still get the error.
 fn unless_damaged<T: Default>(result: Result<T>) -> Result<T> {
     result.or_else(|error| if matches!(error, Error::Damaged(_)) { Ok(T::default()) } else { Err(error) })
 }
 
 fn wait_for(node: &Node, step: impl Future<Output = Result<()>> + Send + 'static) -> Result<()> {
     let after = node.config().patience;
-    let way_out = "open it again without `recover_alone`, perhaps with a longer `request_timeout`: it does the rest";
-    let late = Error::Timeout { what: "going on alone", after, way_out };
+    let way_out = "to finish, reopen the node without `force_new_cluster`, with a longer `request_timeout` if needed";
+    let late = Error::Timeout { what: "forcing a new cluster", after, way_out };
     node.routes().wait_here(async move { timeout(after, step).await.unwrap_or(Err(late)) })
 }
 
-/// Waits until each shard has done all that it has.
+/// Waits until this node leads every shard and has applied all earlier log entries.
 async fn until_leading(node: Arc<Node>) -> Result<()> {
     while node.shard_ids().is_empty() || node.shard_ids().any(|shard| Nodes::leads(&*node, shard).is_none()) {
         pause(&node).await?;
@@ -48,11 +50,11 @@ async fn until_leading(node: Arc<Node>) -> Result<()> {
     Ok(())
 }
 
-/// Has a checkpoint stand for the first shard's log so far.
+/// Replaces the metadata shard's log with a Raft snapshot, then clears the recovery flag in the identity file.
 async fn close_the_past(node: Arc<Node>) -> Result<()> {
     let (raft, last) = (&node.rafts()[0], node.shard(0).ledger.applied().index());
     while raft.metrics().borrow().purged.is_none_or(|purged| purged.index < last) {
-        // The engine passes over both while it is making one.
+        // openraft ignores both triggers while it is building a snapshot, so they are repeated.
         let _ = (raft.trigger().snapshot().await, raft.trigger().purge_log(last).await);
         pause(&node).await?;
     }
@@ -66,7 +68,7 @@ async fn pause(node: &Node) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    // Each start would try it again, and fail: the node could never be opened.
+    // If this group made the recovery fail, every start would retry and fail, and the node could never be opened.
 
     use super::*;
     use crate::broker::group::offsets::Commit;
@@ -74,7 +76,7 @@ mod tests {
     use crate::platform::fs::Simulated;
 
     #[test]
-    fn a_group_with_a_name_that_only_kafkas_clients_may_give_is_set_back_too() {
+    fn recovery_rewinds_group_with_kafka_only_name() {
         let (disk, cluster) = (Simulated::memory(), Cluster::new("a", "127.0.0.1:0").shards(1).insecure());
         let open =
             |cluster| Broker::builder().fs(disk.clone()).data_dir("/data").min_free_bytes(0).cluster(cluster).open();

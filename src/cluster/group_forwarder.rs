@@ -1,4 +1,4 @@
-//! Speaks for the consumers of a node, or of a visitor, to whoever coordinates their groups.
+//! Forwards the group RPCs of local consumers to the group coordinator. Used by nodes and by cluster clients.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -20,21 +20,22 @@ use crate::cluster::rpc::Lane;
 use crate::common::error::{Error, Result};
 use crate::net::task::unless;
 
-/// How long an answer may be waited for where there is nothing to say.
+/// The longest time the coordinator may hold a heartbeat (long poll) when it has nothing to report.
 const HOLD_MAX: Duration = Duration::from_secs(1);
-/// How long to wait where nobody coordinates.
+/// The retry delay while no coordinator is known.
 const PAUSE: Duration = Duration::from_millis(50);
-/// A node that is taken for the coordinator and refuses a member for this long runs a release that stores no members.
+/// How long the presumed coordinator may reject a member before it is assumed to run a release that does not persist
+/// members.
 const REFUSAL_MAX: Duration = Duration::from_secs(1);
-/// How long a coordinator that begins may read what was committed.
+/// The time allowed for a new coordinator to load the committed offsets.
 const BEGIN_MAX: Duration = Duration::from_secs(30);
 
-/// Somebody who can reach the coordinator.
+/// A client that can send RPCs to the group coordinator: a node or a cluster connection.
 pub(crate) trait Courier: Send + Sync + 'static {
-    /// Who coordinates the groups, as far as is known.
+    /// Returns the last known group coordinator.
     fn coordinator(&self) -> Option<NodeId>;
 
-    /// Asks the coordinator; `None` if it has no answer.
+    /// Sends `request` to the coordinator. Returns `None` if no response arrives in time.
     fn ask(
         self: &Arc<Self>,
         coordinator: NodeId,
@@ -42,7 +43,7 @@ pub(crate) trait Courier: Send + Sync + 'static {
         patience: Duration,
     ) -> impl Future<Output = Option<Vec<u8>>> + Send;
 
-    /// A number for a member, that no other has.
+    /// Returns a new, unique member session ID.
     fn draw_seat(&self) -> u64;
 
     fn proposals(&self) -> &Arc<Proposals>;
@@ -57,7 +58,8 @@ async fn ask<T: DeserializeOwned>(
     decode(&courier.ask(coordinator, request, patience).await?)
 }
 
-/// A post that is carried. Where nobody carries it any more its consumer is told, also if nobody has begun to.
+/// A guard for a mailbox that is being forwarded. Dropping it closes the mailbox with [`Error::Closed`], so the
+/// consumer is notified even if the forwarding task never started.
 pub(crate) struct Carried(pub(crate) Arc<Post>);
 
 impl Drop for Carried {
@@ -66,7 +68,7 @@ impl Drop for Carried {
     }
 }
 
-/// Sees to a post until its consumer has left it, or it has ended.
+/// Forwards a consumer's mailbox to the coordinator until the consumer leaves or its membership fails.
 pub(crate) async fn carry(courier: Arc<impl Courier>, carried: Carried) {
     let post = &*carried.0;
     loop {
@@ -74,7 +76,7 @@ pub(crate) async fn carry(courier: Arc<impl Courier>, carried: Carried) {
         let Some((coordinator, member)) = sit(&courier, post, seat).await else { return };
         match speak(&courier, post, coordinator, seat, member).await {
             Ok(coordinator) => {
-                // Where these are lost it is missed after a while.
+                // If these requests are lost, the coordinator expires the session later.
                 let last = Request::Call { seat, call: post.call(), hold_ms: 0 };
                 let _: Option<Result<Answer, Refused>> = ask(&courier, coordinator, &last, TRY).await;
                 let _: Option<()> = ask(&courier, coordinator, &Request::Rise(seat), TRY).await;
@@ -83,7 +85,7 @@ pub(crate) async fn carry(courier: Arc<impl Courier>, carried: Carried) {
                 }
                 return;
             }
-            // Who reads alone goes on where it is, if nobody else was faster.
+            // An exclusive reader keeps its position and reserves the group again, unless another reader is faster.
             Err(Refused::NotCoordinator | Refused::Evicted { .. }) if post.arrival == Arrival::Alone => {
                 post.begin_anew()
             }
@@ -92,7 +94,7 @@ pub(crate) async fn carry(courier: Arc<impl Courier>, carried: Carried) {
     }
 }
 
-/// Has whoever coordinates by now look into something.
+/// Sends an admin request to the current coordinator, retrying until the request timeout.
 pub(crate) async fn inquire(courier: &Arc<impl Courier>, inquiry: Inquiry) -> Result<Findings> {
     let since = Instant::now();
     let group = inquiry.group().to_owned();
@@ -111,7 +113,8 @@ pub(crate) async fn inquire(courier: &Arc<impl Courier>, inquiry: Inquiry) -> Re
     }
 }
 
-/// Makes the consumer a member, wherever that is possible by now.
+/// Opens a member session on the current coordinator, retrying if the coordinator changes. Returns `None` if the
+/// consumer has left or the join has failed.
 async fn sit(courier: &Arc<impl Courier>, post: &Post, seat: u64) -> Option<(NodeId, MemberId)> {
     let since = Instant::now();
     let request = Request::Sit { seat, group: post.group.clone(), spec: post.spec.clone(), arrival: post.arrival };
@@ -137,11 +140,11 @@ async fn sit(courier: &Arc<impl Courier>, post: &Post, seat: u64) -> Option<(Nod
     None
 }
 
-/// Carries calls and answers until the consumer has left, and follows a member to the next coordinator. Returns the node
-/// that it called last.
+/// Exchanges heartbeats with the coordinator until the consumer leaves, and follows coordinator changes. Returns the
+/// last coordinator that was contacted.
 ///
 /// # Errors
-/// Why it is a member no more.
+/// The reason why the consumer is no longer a member.
 async fn speak(
     courier: &Arc<impl Courier>,
     post: &Post,
@@ -150,7 +153,7 @@ async fn speak(
     member: MemberId,
 ) -> Result<NodeId, Refused> {
     let hold = HOLD_MAX.min(post.spec.poll_timeout / 3);
-    let hold_ms = u32::try_from(hold.as_millis()).expect("it is a second at most");
+    let hold_ms = u32::try_from(hold.as_millis()).expect("the hold time is at most one second");
     let (mut heard, mut refused_since) = (Instant::now(), None);
     while !post.has_left() {
         let call = post.call();
@@ -164,7 +167,7 @@ async fn speak(
         let is_member = post.arrival != Arrival::Alone;
         match answer {
             Some(Some(Err(Refused::NotCoordinator))) if is_member => {
-                // The next call asks for the seat to be resumed.
+                // The next heartbeat asks the coordinator to resume the session.
                 post.begin_anew();
                 refused_since.get_or_insert_with(Instant::now);
             }
@@ -174,7 +177,7 @@ async fn speak(
                 continue;
             }
             Some(None) => refused_since = None,
-            // There is something to say meanwhile.
+            // The consumer queued an operation during the long poll, so send a new heartbeat.
             None => continue,
         }
         match courier.coordinator().filter(|next| *next != coordinator) {

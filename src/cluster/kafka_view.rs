@@ -1,4 +1,4 @@
-//! What Kafka's clients are told of the cluster.
+//! The cluster metadata that a node reports to Kafka clients.
 
 use openraft::ServerState;
 
@@ -11,7 +11,7 @@ use crate::cluster::rpc::transport;
 use crate::common::error::Result;
 use crate::kafka::cluster_view::{self, Leadership, Nodes, Seat};
 
-/// Kafka's ids are shorter. No cluster has had so many nodes.
+/// Converts a node ID to Kafka's 32-bit broker ID. It saturates, but no real cluster has that many nodes.
 fn wire_id(node: NodeId) -> i32 {
     i32::try_from(node).unwrap_or(i32::MAX)
 }
@@ -29,7 +29,7 @@ impl Nodes for Node {
     fn all(&self) -> Vec<cluster_view::Node> {
         let members = self.members();
         let reached = members.into_iter().filter_map(|(id, member)| {
-            // Of itself it knows best: its list is old after a start, and stays so without a majority.
+            // Use the local value for this node: the member list is stale after a restart until a quorum is reached.
             let (host, port) = if self.is(id) { self.clients() } else { member.clients }?;
             Some(cluster_view::Node { id: wire_id(id), name: Some(member.name), host, port })
         });
@@ -42,7 +42,7 @@ impl Nodes for Node {
     }
 
     fn shard_of(&self, place: Place) -> u32 {
-        // Those with other names are the broker's own.
+        // The topic name only matters for internal topics.
         shard_of("", place, self.rafts().len())
     }
 
@@ -51,22 +51,22 @@ impl Nodes for Node {
             return Leadership { leader: None, epoch: -1, replicas: Vec::new(), in_sync: Vec::new() };
         }
         let (outline, counted) = (self.outline(shard), self.in_sync(shard));
-        // To Kafka's tools a leader is always in sync, and a learner is no replica.
+        // Kafka's tools expect the leader to be in the ISR, and learners not to be listed as replicas.
         let is_in_sync = |id: &NodeId| counted.contains(id) || outline.leader == Some(*id);
         let in_sync = outline.voters.iter().copied().filter(is_in_sync).map(wire_id).collect();
         let replicas = outline.voters.into_iter().map(wire_id).collect();
         match outline.leader.filter(|leader| !self.is(*leader) || self.is_in_touch(shard)) {
             Some(leader) => Leadership { leader: Some(wire_id(leader)), epoch: epoch(outline.term), replicas, in_sync },
-            // The term may be one in which nobody ever leads, and clients would not believe an earlier one after it.
+            // Report no epoch: this term may never get a leader, and clients would then reject an earlier epoch.
             None => Leadership { leader: None, epoch: -1, replicas, in_sync },
         }
     }
 
     fn leads(&self, shard: u32) -> Option<i32> {
-        // One that is cut off believes that it leads, and its consumers would wait there for ever.
+        // A leader that has lost its quorum still believes that it leads, and its consumers would wait forever.
         let metrics = self.rafts().get(shard as usize).filter(|_| self.is_in_touch(shard))?.metrics();
         let metrics = metrics.borrow();
-        // A leader begins with an entry of its own, behind all that others have decided before.
+        // A new leader appends an entry of its own term. Once that is applied, so are all earlier committed entries.
         let has_begun = metrics.last_applied.is_some_and(|applied| applied.leader_id == metrics.vote.leader_id);
         (metrics.state == ServerState::Leader && has_begun && self.is_complete(shard))
             .then(|| epoch(metrics.current_term))

@@ -1,16 +1,18 @@
-//! Several processes as one broker: the same topics on each, for as long as most of them are there.
+//! Replication: several processes act as one broker, which stays available while a majority of the replicas is up.
 //!
-//! - What is said: `settings`, how a node takes part; `visit`, what a program asks that is no member; `shipment`, `request` and
-//!   `link`, how the nodes talk; `routes`, whom to ask for a shard that is not here.
-//! - What a node has: `proposals`, what it wants decided; `identity`, who it is; `producers`, their names; `seats`, the members of
-//!   groups that it coordinates; `recovery`, how it goes on alone; `rules`, who may do what and how much; each
-//!   `shard`; `node`, all of it; `outline`, what it knows of a shard.
-//! - What it does: `decision`, how it gets one; `handover`, how another comes to lead; `balance`, how leaders move shards, and `custody`, how their
-//!   records come and go; `census`, who is in sync; `status`; `reception`, for programs that are no members; `answers`;
-//!   `founding`, how it comes to its place; `compliance` with the rules; `transactions`, which somebody has to end; `rounds`;
-//!   `repair` of damaged segments; `carrier`, for members of groups; `crew`, the threads;
-//!   `clients`, what Kafka's clients are told of it; `resumption`, the end of a recovery.
-//! - Who is no member: `guide`, whom it asks; `visitor`, its broker. `simulation`: how tests run nodes on simulated machines.
+//! Partitions are divided among *shards*, each of which is a Raft group. Shard 0, the *metadata shard*, also holds the
+//! topic list, the member list and the internal topics, and its leader is the group coordinator.
+//!
+//! - `config` and `status`: the public configuration and status types.
+//! - `rpc` is the transport, `protocol` defines the messages, and `handlers` serves them.
+//! - `raft`: the Raft log, state machine and snapshots, built on openraft.
+//! - `node` holds the state of a running node, `tasks` its background tasks, and `task_set` their runtime.
+//! - `proposals` queues writes for the shard leaders. `router` caches the leaders and routes reads to other nodes.
+//! - `group_forwarder` forwards consumer group RPCs to the coordinator.
+//! - `kafka_view`: the cluster metadata reported to Kafka clients.
+//! - `finish_recovery`: the last step of an unsafe recovery.
+//! - `client`: a broker that uses a cluster without being a member.
+//! - `simulation`: entry points for tests that run nodes on a simulated network.
 
 pub(crate) mod rpc;
 pub(crate) mod raft;
@@ -66,14 +68,14 @@ use crate::ring::Notify;
 const END_WAIT: Duration = Duration::from_secs(1);
 
 impl BrokerBuilder {
-    /// Has the broker be one of several, which share all topics. It is the last thing to say before
+    /// Makes the broker a node of a cluster, whose nodes share all topics. Call this last, just before
     /// [`open`](NodeBuilder::open).
     pub fn cluster(self, cluster: Cluster) -> NodeBuilder {
         NodeBuilder { broker: self, cluster }
     }
 }
 
-/// Sets up a broker that is one of several: see [`BrokerBuilder::cluster`].
+/// A builder for a broker that is a cluster node. Created by [`BrokerBuilder::cluster`].
 #[derive(Clone, Debug)]
 #[must_use = "a builder does nothing until `open`"]
 pub struct NodeBuilder {
@@ -82,11 +84,13 @@ pub struct NodeBuilder {
 }
 
 impl NodeBuilder {
-    /// Opens the broker. It does not wait for the others: what needs them waits, each for itself. It does wait for
-    /// the end of a [recovery](Cluster::recover_alone), also of one that was interrupted.
+    /// Opens the broker and starts the node, without waiting for the other nodes. Later operations that need a quorum
+    /// wait for it themselves. This call does wait for an [unsafe recovery](ClusterConfig::force_new_cluster) to
+    /// finish, including one that was interrupted earlier.
     ///
     /// # Errors
-    /// As [`BrokerBuilder::open`]; [`Error::InvalidConfig`], [`Error::Listen`]; [`Error::Timeout`] in a recovery.
+    /// The errors of [`BrokerBuilder::open`], [`Error::InvalidConfig`] and [`Error::Listen`]. [`Error::Timeout`] if a
+    /// recovery does not finish in time.
     pub fn open(self) -> Result<Broker> {
         self.cluster.check()?;
         let broker = self.broker.for_node().open()?;
@@ -104,22 +108,22 @@ impl NodeBuilder {
 }
 
 impl Broker {
-    /// The cluster that this broker is part of, or [uses](Self::connect).
+    /// Returns a handle to the cluster that this broker is a node of, or is [connected](Self::connect) to.
     ///
     /// # Errors
-    /// [`Error::Unsupported`] if there is none.
+    /// [`Error::Unsupported`] if the broker is standalone.
     pub fn cluster(&self) -> Result<ClusterHandle> {
         if let Some(running) = self.if_attached::<Running>() {
             return Ok(ClusterHandle(Place::Member(Arc::clone(&running.node))));
         }
         let visitor = self.if_attached::<Visitor>().ok_or_else(|| Error::Unsupported {
-            what: "this broker is not part of a cluster; `Broker::builder().cluster(..)` makes one that is".into(),
+            what: "this broker is not part of a cluster; open it with `Broker::builder().cluster(..)`".into(),
         })?;
         Ok(ClusterHandle(Place::Visitor(Arc::clone(&visitor.guide))))
     }
 }
 
-/// A cluster, as one of its brokers sees it, or a program that [uses](Broker::connect) it.
+/// A handle for inspecting a cluster and removing nodes, from a node or from a [cluster client](Broker::connect).
 #[derive(Clone)]
 pub struct ClusterHandle(Place);
 
@@ -130,8 +134,7 @@ enum Place {
 }
 
 impl ClusterHandle {
-    /// This node, for whoever looks at it now and then and keeps nothing of the broker meanwhile; `None` where the program
-    /// is no member.
+    /// Returns a weak reference to the node, which does not keep the broker alive. Returns `None` for a cluster client.
     #[cfg(feature = "dashboard")]
     pub(crate) fn downgrade(&self) -> Option<Weak<Node>> {
         match &self.0 {
@@ -140,8 +143,10 @@ impl ClusterHandle {
         }
     }
 
-    /// Who belongs to it, and how far each part of it is. A program that is no member asks one for that, which takes some
-    /// seconds where none answers; then it says whom it knew last, and why there is no more as `failure`.
+    /// Returns the cluster's members and the progress of each shard.
+    ///
+    /// A cluster client asks a node, which blocks for a few seconds if no node responds. The result then lists the last
+    /// known members and has the error in `failure`.
     pub fn status(&self) -> ClusterStatus {
         match &self.0 {
             Place::Member(node) => ClusterStatus::of(node),
@@ -153,19 +158,20 @@ impl ClusterHandle {
         match &self.0 {
             Place::Member(node) => Ok(node),
             Place::Visitor(_) => {
-                let what = "who belongs to a cluster is for its members to say, and this program is none";
+                let what = "a cluster client cannot change the cluster's membership; make this call on a node";
                 Err(Error::Unsupported { what: what.into() })
             }
         }
     }
 
-    /// Has this node leave: its shards go to others, and then it is no member any more. Waits for that at most `timeout`;
-    /// behind that it goes on. What the node has stays in its directory, which is of no more use: it can join again with
-    /// an empty one.
+    /// Removes this node from the cluster after moving its shards to other nodes.
+    ///
+    /// Blocks for at most `timeout`; after that the removal continues in the background. The node's data directory is
+    /// left in place but cannot be used again. The node can rejoin with an empty directory.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] for the last member; [`Error::Timeout`], also without a majority; [`Error::Unsupported`]
-    /// for a program that is no member.
+    /// [`Error::InvalidConfig`] if this is the last member. [`Error::Timeout`] if the removal takes too long or there
+    /// is no quorum. [`Error::Unsupported`] on a cluster client.
     pub fn leave(&self, timeout: Duration) -> Result<()> {
         let node = self.node()?;
         self.dismiss(self.status().node.unwrap_or(0), &node.config().name)?;
@@ -173,17 +179,19 @@ impl ClusterHandle {
             Some(Error::NotAMember) => Ok(()),
             Some(error) => Err(error),
             None => {
-                let way_out = "it goes on behind, once most members are there; `status` says how far it is";
+                let way_out =
+                    "the removal continues in the background while a quorum is available; check `status` for progress";
                 Err(Error::Timeout { what: "leaving the cluster", after: timeout, way_out })
             }
         }
     }
 
-    /// Has a member leave: its shards go to others, and then it is one no more. It may be gone already.
+    /// Starts removing the member called `name`: its shards move to other nodes, and then its membership ends. The
+    /// member does not have to be running.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] for a name that no member has, and for the last member; [`Error::Timeout`] without a
-    /// majority; [`Error::Unsupported`] for a program that is no member.
+    /// [`Error::InvalidConfig`] if no member has that name, or if it is the last member. [`Error::Timeout`] without a
+    /// quorum. [`Error::Unsupported`] on a cluster client.
     pub fn remove(&self, name: &str) -> Result<()> {
         self.node()?;
         self.dismiss(self.member(name)?, name)
@@ -194,7 +202,7 @@ impl ClusterHandle {
         let member = members.iter().rfind(|member| member.name == name).ok_or_else(|| Error::InvalidConfig {
             setting: "node",
             value: name.into(),
-            limit: "that is no member; `status` says who is".into(),
+            limit: "no member has this name; `status` lists the members".into(),
         })?;
         Ok(member.id)
     }
@@ -204,7 +212,8 @@ impl ClusterHandle {
             0 => Err(Error::InvalidConfig {
                 setting: "node",
                 value: name.into(),
-                limit: "it is the last member that stays: to end the cluster, close it and remove its directory".into(),
+                limit: "cannot remove the last member; to delete the cluster, close the node and remove its directory"
+                    .into(),
             }),
             _ => Ok(()),
         }
@@ -220,13 +229,13 @@ impl fmt::Debug for ClusterHandle {
     }
 }
 
-/// A node and what runs it.
+/// A node together with the tasks that run it.
 #[derive(Debug)]
 pub(crate) struct Running {
     node: Arc<Node>,
-    /// Answering others, and the rest. Nothing runs without it.
+    /// The RPC server and all background tasks of the node.
     crew: Crew,
-    /// Kept for those who name producers.
+    /// Keeps the producer ID table alive; the broker holds only a weak reference to it.
     _producers: Arc<Producers>,
 }
 
@@ -249,7 +258,7 @@ impl Running {
         let crew = Crew::new();
         let service = Arc::new(Answering(Arc::clone(&node)));
         crew.spawn(serve(acceptor, service, security, Limits::default()));
-        // Apart from the rounds: consumers wait for it also where the node takes part no more.
+        // Repair is independent of the main loop, because consumers wait for it even after the node has failed.
         crew.spawn(repair::look_after(Arc::clone(&node)));
         crew.spawn(repair::scrub(Arc::clone(&node)));
         let running = Arc::clone(&node);
@@ -260,7 +269,7 @@ impl Running {
         Ok(Self { node, crew, _producers: producers })
     }
 
-    /// Has it run as long as the broker does, and speak for its consumers.
+    /// Ties the node's lifetime to the broker's, and installs it as the transport for the broker's group RPCs.
     pub(crate) fn attach(self, broker: &Broker) {
         let carrier: Weak<Self> = Arc::downgrade(&broker.attached(|| self));
         broker.cluster_hooks().set_group_transport(carrier);
@@ -292,10 +301,10 @@ impl Attached for Running {
 }
 
 impl Running {
-    /// Waits for answers that are still to come, and then ends everything that writes here.
+    /// Waits up to the given timeout for pending proposals, then stops every task that writes to this node.
     fn stop(&self, patience: Duration) {
         let has_ended = self.crew.end(self.node.routes(), END_WAIT, |runtime| {
-            // On somebody else's runtime this may be the thread that has to answer.
+            // Block only if the node owns its runtime. Otherwise this thread may be needed to complete the proposals.
             if let Some(runtime) = runtime {
                 self.node.proposals().wait_answered(Deadline::after(patience));
                 self.retire(runtime);
@@ -309,7 +318,8 @@ impl Running {
 }
 
 impl Running {
-    /// Has others lead what this node leads, so that nobody has to find out that it is gone.
+    /// Transfers this node's leaderships before shutdown, so that the other nodes need not wait for an election
+    /// timeout.
     fn retire(&self, runtime: &Runtime) {
         let done = Arc::new((OnceLock::new(), Notify::new()));
         let (node, theirs) = (Arc::clone(&self.node), Arc::clone(&done));
@@ -323,7 +333,7 @@ impl Running {
     }
 }
 
-/// Answers the other nodes.
+/// The RPC service that handles requests from other nodes and from cluster clients.
 struct Answering(Arc<Node>);
 
 impl Service for Answering {

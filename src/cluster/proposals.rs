@@ -1,8 +1,8 @@
-//! What this node wants decided: batches and changes on their way to the leaders of their shards.
+//! Queues of the batches and control commands that this node proposes to the shard leaders.
 //!
-//! Each shard has a line, and one request of it is under way at a time: it carries whatever has come by then. So many
-//! small batches are one entry, and one sync on each node. What has got no answer is asked again, at whoever leads by
-//! then, under the same [number](crate::cluster::raft::command::Origin): it is done once.
+//! Each shard has one queue with at most one request in flight. A request carries everything queued so far, so many
+//! small batches become one Raft entry and one fsync per node. An unanswered request is retried on the current leader
+//! with the same [request ID](crate::cluster::raft::command::RequestId), so it is applied only once.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
@@ -27,19 +27,19 @@ use crate::platform::sync::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
-/// The most that one request carries, but for an item that is larger.
+/// The size limit of one request. A single larger item is sent alone.
 const REQUEST_BYTES: usize = 1 << 20;
-/// The largest batch. A frame between nodes takes 8 MiB, and may carry 1 MiB of others besides.
+/// The largest batch accepted. An RPC frame holds 8 MiB, and may carry 1 MiB of other data besides the batch.
 const BATCH_BYTES_MAX: usize = 6 << 20;
 
-/// The lines of a node.
+/// The proposal queues of a node or cluster client, one per shard.
 #[derive(Debug)]
 pub(crate) struct Proposals {
-    /// One for each shard, once it is known how many there are.
+    /// The queues, indexed by shard. Set once the number of shards is known.
     lines: OnceLock<Box<[Line]>>,
-    /// News when there are lines, or will be none.
+    /// Notified when the queues are created, or are closed before that.
     opened: Notify,
-    /// Why nothing is taken any more, if so. Guards only itself.
+    /// The error returned for new proposals after the queues are closed. The lock guards only this field.
     ended: Mutex<Option<Error>>,
     routes: Arc<Routes>,
     open: Arc<Open>,
@@ -47,20 +47,20 @@ pub(crate) struct Proposals {
     has_older_member: AtomicBool,
 }
 
-/// How much was asked for and has no answer.
+/// The number of proposals that have no result yet, with a notification for when it reaches zero.
 #[derive(Debug)]
 struct Open {
     count: AtomicUsize,
     none: Notify,
 }
 
-/// One of them, until it has.
+/// A guard that counts one proposal as pending until it is dropped.
 #[derive(Debug)]
 struct OneOpen(Arc<Open>);
 
 impl OneOpen {
     fn new(open: &Arc<Open>) -> Self {
-        // Relaxed: whoever waits for none has seen to it that no more come.
+        // Relaxed: a thread that waits for zero has already stopped new proposals.
         open.count.fetch_add(1, Ordering::Relaxed);
         Self(Arc::clone(open))
     }
@@ -68,27 +68,27 @@ impl OneOpen {
 
 impl Drop for OneOpen {
     fn drop(&mut self) {
-        // Relaxed: `notify_all` has the fence for those who wait.
+        // Relaxed: `notify_all` provides the fence for the waiters.
         if self.0.count.fetch_sub(1, Ordering::Relaxed) == 1 {
             self.0.none.notify_all();
         }
     }
 }
 
-/// What waits for one shard.
+/// The proposals that wait for one shard, and this node's cached view of that shard.
 #[derive(Debug)]
 pub(crate) struct Line {
     places: Arc<Places>,
     waiting: Mutex<VecDeque<Asked>>,
     news: tokio::sync::Notify,
-    /// Most of those who decide are in touch with this node.
+    /// True while this node is in contact with a quorum of the shard's voters.
     has_majority: AtomicBool,
     are_all_in_sync: AtomicBool,
-    /// Since which election this node leads the shard; 0 while it does not.
+    /// The term in which this node leads the shard, or 0 if it is not the leader.
     term: AtomicU64,
-    /// The last entry that somebody here was told of, which may not be done here yet.
+    /// The index of the last entry acknowledged to a local caller. This node may not have applied that entry yet.
     told: AtomicU64,
-    /// Guards only itself.
+    /// The source of reads for this shard. The lock guards only this field.
     locality: Mutex<Locality>,
 }
 
@@ -101,20 +101,20 @@ pub(crate) enum Locality {
     Remote,
 }
 
-/// Something that is to be decided, and who wants to know.
+/// An item to be committed through Raft, with the responder that receives its result.
 #[derive(Debug)]
 pub(crate) struct Asked {
     pub(crate) item: Item,
     pub(crate) since: Instant,
-    /// `None` once that was told.
+    /// The receiver of the result. `None` once the result has been delivered.
     asker: Option<Asker>,
-    /// `None` if closing the node need not wait for it.
+    /// The guard that makes shutdown wait for this proposal. `None` if shutdown need not wait.
     _open: Option<OneOpen>,
 }
 
 #[derive(Debug)]
 enum Asker {
-    /// Who has sent a batch of so many records.
+    /// The sender of a batch of `count` records.
     Batch {
         completion: Arc<Completion>,
         count: u32,
@@ -122,7 +122,7 @@ enum Asker {
     Other(Arc<Answer>),
 }
 
-/// What came of an item that is no batch.
+/// The pending result of a proposal other than a record batch.
 #[derive(Debug)]
 pub(crate) struct Answer {
     outcome: OnceLock<Result<u64>>,
@@ -130,7 +130,7 @@ pub(crate) struct Answer {
 }
 
 impl Answer {
-    /// Waits for it as a thread.
+    /// Blocks the calling thread until the proposal has a result.
     ///
     /// # Errors
     /// As [`wait`](Self::wait).
@@ -138,22 +138,22 @@ impl Answer {
         self.done.wait(Deadline::never(), || self.outcome.get().cloned()).expect("there is no deadline")
     }
 
-    /// Waits for it as a task.
+    /// Waits asynchronously until the proposal has a result.
     ///
     /// # Errors
-    /// Why it was refused, or that nobody has decided in time.
+    /// The reason why the proposal was rejected, or a timeout if it was not committed in time.
     pub(crate) async fn wait(&self) -> Result<u64> {
         self.done.until(|| self.outcome.get().cloned()).await
     }
 }
 
 impl Asked {
-    /// Whether who has asked is to find it done on this node.
+    /// Returns whether this is a control command, whose caller expects to see it applied on this node on return.
     pub(crate) fn is_change(&self) -> bool {
         matches!(self.asker, Some(Asker::Other(_)))
     }
 
-    /// Tells who has asked what came of it.
+    /// Delivers the result to the proposer.
     pub(crate) fn tell(mut self, result: Result<u64>) {
         self.answer(result);
     }
@@ -168,7 +168,7 @@ impl Asked {
             }
             Some(Asker::Other(answer)) => {
                 let is_first = answer.outcome.set(result).is_ok();
-                debug_assert!(is_first, "an answer was given twice");
+                debug_assert!(is_first, "a proposal was completed twice");
                 answer.done.notify_all();
             }
         }
@@ -176,13 +176,13 @@ impl Asked {
 }
 
 impl Drop for Asked {
-    /// What was under way when the node ended: nobody is to wait for it for ever.
+    /// Fails a proposal that is still in flight at shutdown, so that its caller does not wait forever.
     fn drop(&mut self) {
         self.answer(Err(late(self.since.elapsed())));
     }
 }
 
-/// The batch back, for whoever may send it elsewhere.
+/// Takes the batch out of a failed append, so that the caller can send it elsewhere.
 fn batch_of(item: &mut Item) -> Vec<u8> {
     match item {
         Item::Append { batch, .. } => std::mem::take(batch).into(),
@@ -190,10 +190,10 @@ fn batch_of(item: &mut Item) -> Vec<u8> {
     }
 }
 
-/// What those are told who have waited too long.
+/// Returns the error for a proposal that was not committed within `after`.
 fn late(after: Duration) -> Error {
-    let way_out = "it may be done yet: look before you ask again; `cluster().status()` says who is missing";
-    Error::Timeout { what: "finding a majority of the cluster", after, way_out }
+    let way_out = "the request may still be committed, so check before retrying; `cluster().status()` shows which nodes are out of sync";
+    Error::Timeout { what: "reaching a majority of the cluster", after, way_out }
 }
 
 impl Proposals {
@@ -208,48 +208,49 @@ impl Proposals {
         }
     }
 
-    /// Notes whether a member runs the first release. It would reject a newer topic setting that the others apply.
+    /// Records whether any member runs the first release, which would reject a newer topic setting that the others
+    /// apply.
     pub(crate) fn set_has_older_member(&self, has_one: bool) {
         // Relaxed: the flag orders nothing else, and is set again every second.
         self.has_older_member.store(has_one, Ordering::Relaxed);
     }
 
-    /// From now on there is somebody to ask.
+    /// Creates one queue per shard and starts accepting proposals.
     pub(crate) fn open(&self, places: impl IntoIterator<Item = (Arc<Places>, Locality)>) {
         let line = |(places, locality)| {
             let (waiting, news, has_majority, are_all_in_sync, term, told) = Default::default();
             Line { places, waiting, news, has_majority, are_all_in_sync, term, told, locality: Mutex::new(locality) }
         };
         let is_first = self.lines.set(places.into_iter().map(line).collect()).is_ok();
-        assert!(is_first, "the lines of a node were opened twice");
+        assert!(is_first, "the proposal queues were opened twice");
         self.opened.notify_all();
     }
 
-    /// What waits for a shard.
+    /// Returns the proposal queue of a shard.
     ///
     /// # Panics
-    /// If there are no lines yet, or not that many.
+    /// If the queues are not open yet, or `shard` is out of range.
     pub(crate) fn line(&self, shard: ShardId) -> &Line {
-        &self.lines.get().expect("the lines are open when somebody works at them")[shard as usize]
+        &self.lines.get().expect("the proposal queues are opened before use")[shard as usize]
     }
 
-    /// How long somebody waits for a majority at most.
+    /// Returns the longest time a proposal waits for a quorum.
     pub(crate) fn patience(&self) -> Duration {
         self.routes.patience()
     }
 
-    /// The shard that decides on a partition: the first on the broker's own, so that one node coordinates.
+    /// Returns the shard of a partition. Internal topics are on the metadata shard, so that one node coordinates them.
     fn shard_of(&self, partition: &TopicPartition, place: Place) -> ShardId {
         shard_of(partition.topic.as_str(), place, self.lines.get().map_or(1, |lines| lines.len()))
     }
 
-    /// Waits until there are lines, or will be none.
+    /// Blocks until the queues are opened or closed, for at most the request timeout.
     fn wait_open(&self) -> Result<()> {
         let is_open = || (self.lines.get().is_some() || self.ended.lock().is_some()).then_some(());
         self.opened.wait(Deadline::after(self.patience()), is_open).ok_or_else(|| self.late())
     }
 
-    /// Asks a shard for something, and does not wait.
+    /// Queues `item` for a shard without blocking, and returns a handle to its result.
     pub(crate) fn ask(&self, shard: ShardId, item: Item) -> Arc<Answer> {
         let answer = Arc::new(Answer { outcome: OnceLock::new(), done: Notify::new() });
         self.put(shard, item, Asker::Other(Arc::clone(&answer)));
@@ -257,12 +258,12 @@ impl Proposals {
     }
 
     fn put(&self, shard: ShardId, item: Item, asker: Asker) {
-        // A batch without records is a new coordinator's claim of a journal. It holds no data, and the last node of a
-        // cluster that shuts down would wait for it in vain.
+        // A batch without records is a new coordinator's writer fence on a changelog. It holds no data, and the last
+        // node of a cluster to shut down would wait for it in vain.
         let is_claim = matches!(&item, Item::Append { batch, .. } if batch.len() == HEADER_LEN);
         let open = (!is_claim).then(|| OneOpen::new(&self.open));
         let asked = Asked { item, since: Instant::now(), asker: Some(asker), _open: open };
-        // Held until it stands in line: whoever ends the line finds it there.
+        // Hold the lock until the proposal is queued, so that a concurrent `end` finds it there.
         let ended = self.ended.lock();
         let refusal = match (self.lines.get().and_then(|lines| lines.get(shard as usize)), &*ended) {
             (Some(line), None) => {
@@ -277,7 +278,7 @@ impl Proposals {
         asked.tell(Err(refusal));
     }
 
-    /// Takes nothing more; whoever waits, and whoever comes, is told why.
+    /// Closes the queues. Queued and future proposals fail with `reason`.
     pub(crate) fn end(&self, reason: &Error) {
         self.ended.lock().get_or_insert_with(|| reason.clone());
         self.opened.notify_all();
@@ -287,72 +288,73 @@ impl Proposals {
         }
     }
 
-    /// Waits until everything that was asked for has its answer; whether it has.
+    /// Blocks until every pending proposal has a result. Returns `false` if the deadline passes first.
     pub(crate) fn wait_answered(&self, deadline: Deadline) -> bool {
-        // Relaxed: asked after it was armed, whose fence orders it.
+        // Relaxed: the count is read after the waiter is armed, and the fence in arming orders the read.
         let is_none = || (self.open.count.load(Ordering::Relaxed) == 0).then_some(());
         self.open.none.wait(deadline, is_none).is_some()
     }
 
-    /// What those are told who have waited too long.
+    /// Returns the error for a proposal that was not committed within the request timeout.
     pub(crate) fn late(&self) -> Error {
         late(self.patience())
     }
 }
 
 impl Line {
-    /// Notes since when this node leads the shard, if it does. Whether that is news.
+    /// Records the term in which this node leads the shard, or `None` if it does not. Returns whether the value
+    /// changed.
     pub(crate) fn set_term(&self, term: Option<u64>) -> bool {
         let term = term.unwrap_or(0);
-        // Relaxed: whoever acts on it has the journals' claims to keep it in order.
+        // Relaxed: code that acts on the term is ordered by the changelogs' writer fences.
         self.term.swap(term, Ordering::Relaxed) != term
     }
 
-    /// Notes that somebody is about to be told of an entry.
+    /// Records that the entry at `index` is about to be acknowledged to a local caller.
     pub(crate) fn note_told(&self, index: u64) {
-        // Release: pairs with the Acquire in `told`. Whoever is told has it noted.
+        // Release: pairs with the Acquire in `acked_index`, so the index is recorded before a caller sees its result.
         self.told.fetch_max(index, Ordering::Release);
     }
 
-    /// The last entry that somebody here was told of.
+    /// Returns the index of the last entry acknowledged to a local caller.
     pub(crate) fn told(&self) -> u64 {
-        // Acquire: pairs with the Release in `note_told`.
+        // Acquire: pairs with the Release in `record_acked`.
         self.told.load(Ordering::Acquire)
     }
 
     fn term(&self) -> Option<u64> {
-        // Relaxed: as in `set_term`.
+        // Relaxed: code that acts on the term is ordered by the changelogs' writer fences.
         Some(self.term.load(Ordering::Relaxed)).filter(|term| *term > 0)
     }
 
-    /// Whether the shard's records are read from other nodes.
+    /// Returns whether the shard's records are read from other nodes.
     pub(crate) fn is_remote(&self) -> bool {
         *self.locality.lock() == Locality::Remote
     }
 
-    /// Counts for partitions that are opened from now on.
+    /// Sets where the shard's records are read. Affects only partitions that are opened afterwards.
     pub(crate) fn set_locality(&self, locality: Locality) {
         *self.locality.lock() = locality;
     }
 
-    /// Notes whether most of those who decide here are in touch with this node.
+    /// Records whether this node is in contact with a quorum of the shard's voters.
     pub(crate) fn set_majority(&self, is_there: bool) {
-        // Relaxed: it is a round old anyway, and stands for nothing in this memory.
+        // Relaxed: the flag is refreshed periodically and publishes no other memory.
         self.has_majority.store(is_there, Ordering::Relaxed);
     }
 
     pub(crate) fn has_majority(&self) -> bool {
-        // Relaxed: as in `set_majority`.
+        // Relaxed: the flag is refreshed periodically and publishes no other memory.
         self.has_majority.load(Ordering::Relaxed)
     }
 
-    /// Notes whether all replicas of the shard are in sync.
+    /// Records whether all replicas of the shard are in sync.
     pub(crate) fn set_all_in_sync(&self, are_they: bool) {
-        // Relaxed: it is a second old anyway, and stands for nothing in this memory.
+        // Relaxed: the flag is up to a second old anyway, and publishes no other memory.
         self.are_all_in_sync.store(are_they, Ordering::Relaxed);
     }
 
-    /// Takes what has come, as much as one request carries; waits until there is something.
+    /// Waits until the queue is not empty, then removes as many proposals as fit in one request.
     pub(crate) async fn take(&self) -> Vec<Asked> {
         loop {
             let taken = self.take_some();
@@ -375,11 +377,11 @@ impl Line {
     }
 }
 
-/// Tells all what was decided, in their order.
+/// Completes each proposal with its result from the applied entry, in order, or fails all of them with the error.
 pub(crate) fn tell_all(asked: Vec<Asked>, decided: Result<Decided>) {
     match decided {
         Ok(Decided(results)) => {
-            debug_assert_eq!(asked.len(), results.len(), "each item has its result");
+            debug_assert_eq!(asked.len(), results.len(), "each proposal must have exactly one result");
             for (asked, result) in asked.into_iter().zip(results) {
                 asked.tell(result.map_err(Error::from));
             }
@@ -392,7 +394,8 @@ impl Replication for Proposals {
     fn submit(&self, shard: u32, place: Place, expected: Option<Offset>, submission: Submission) {
         let Submission { bytes, count, max_timestamp, completion } = submission;
         if bytes.len() > BATCH_BYTES_MAX {
-            let what = format!("a batch of {} bytes: a cluster takes {BATCH_BYTES_MAX}; send it in parts", bytes.len());
+            let what =
+                format!("a batch of {} bytes exceeds the cluster limit of {BATCH_BYTES_MAX}; split it", bytes.len());
             completion.complete(Err((Error::InvalidRecord { what }, bytes)));
             return completion.done().notify_all();
         }
@@ -408,7 +411,7 @@ impl Replication for Proposals {
 
     fn change(&self, shard: u32, change: Change) -> Result<bool> {
         self.wait_open()?;
-        // Relaxed: as in `set_has_older_member`.
+        // Relaxed: the flag orders nothing else, and is refreshed every second.
         if self.has_older_member.load(Ordering::Relaxed)
             && let Change::Create { config, .. } | Change::Alter { after: config, .. } = &change
         {
@@ -432,11 +435,11 @@ impl Replication for Proposals {
     }
 
     fn are_all_in_sync(&self, shard: u32) -> bool {
-        // Relaxed: as in `set_all_in_sync`.
+        // Relaxed: the flag is up to a second old anyway, and publishes no other memory.
         self.line(shard).are_all_in_sync.load(Ordering::Relaxed)
     }
 
-    /// While one shard finds a new leader others have theirs.
+    /// Returns whether any shard has a quorum, so that an election in one shard does not count as a lost quorum.
     fn has_majority(&self) -> bool {
         self.lines.get().into_iter().flatten().any(Line::has_majority)
     }
@@ -460,7 +463,7 @@ mod tests {
     use crate::cluster::raft::snapshot::Checkpoint;
 
     #[test]
-    fn closing_waits_for_records_but_not_for_the_claim_of_a_journal() {
+    fn close_waits_for_records_but_not_writer_fence() {
         let proposals = Proposals::new(Routes::nowhere());
         proposals.open([(Arc::new(Places::new(&Checkpoint::default())), Locality::Local)]);
         for (batch, is_awaited) in [(crate::batch::filler(9).to_vec(), false), (vec![0; HEADER_LEN + 8], true)] {
@@ -473,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_waits_is_told_when_nobody_works_at_its_request_any_more() {
+    fn dropped_proposal_fails_with_timeout() {
         let proposals = Proposals::new(Routes::nowhere());
         proposals.open([(Arc::new(Places::new(&Checkpoint::default())), Locality::Local)]);
         let answer = proposals.ask(0, Item::Forget { node: 7 });

@@ -1,4 +1,4 @@
-//! The way to the nodes that have a shard, for whoever has not: who leads, and who is asked next where one does not answer.
+//! Request routing for shards that are not stored locally: a cache of members and leaders, with failover between nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -25,45 +25,45 @@ use crate::log::proxy::{Feed, Received, Source, Told};
 use crate::net::task::{Tasks, unless};
 use crate::platform::sync::plain::Mutex;
 
-/// Bytes of a partition that may lie ready for a reader, unless somebody says otherwise.
+/// The default number of bytes prefetched per partition for a reader.
 pub(crate) const READ_AHEAD_DEFAULT: u32 = 1 << 20;
-/// How long to wait before a node is asked again.
+/// The delay before the nodes are tried again after all of them have failed.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long a node may wait for something to tell.
+/// The longest time a node may hold a long poll before it responds.
 pub(crate) const HOLD: Duration = Duration::from_secs(1);
-/// How much is sent to somebody who has waited for it. Many may wait at once.
+/// The response size of a long-poll fetch. It is small because many readers may be waiting at once.
 const WAITED_BYTES: u32 = 64 << 10;
-/// So many fetch what has long been there at once: each of them gets as much as may lie ready for a reader.
+/// The limit on concurrent catch-up fetches, each of which may return a full read-ahead buffer.
 const HAULS: usize = 8;
 
-/// Where the nodes are, and connections to them.
+/// The known addresses and leaders of the cluster, and the RPC client that connects to them.
 #[derive(Debug)]
 pub(crate) struct Routes {
     peers: Peers,
     seeds: Vec<String>,
     patience: Duration,
-    /// Bytes that may lie ready for a reader.
+    /// The number of bytes prefetched per partition for a reader.
     ahead: usize,
-    /// What is done for readers.
+    /// The fetch and lookup tasks that run on behalf of readers.
     tasks: Tasks,
-    /// Guards only itself.
+    /// The cached members and leaders. The lock guards only this field.
     known: Mutex<Known>,
-    /// Somebody was not answered: perhaps others know more.
+    /// Notified when an RPC fails, as a hint that the cached metadata should be refreshed from another node.
     doubt: tokio::sync::Notify,
     hauls: Semaphore,
 }
 
-/// Who was there, and who led, when somebody last said so.
+/// The last known members and shard leaders of the cluster.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Known {
     pub(crate) cluster: u128,
     pub(crate) members: BTreeMap<NodeId, String>,
-    /// By shard.
+    /// The leader of each shard, indexed by shard ID.
     pub(crate) leaders: Vec<Option<NodeId>>,
 }
 
 impl Routes {
-    /// Runs on the current runtime.
+    /// Creates a router whose tasks run on the current tokio runtime.
     pub(crate) fn new(peers: Peers, seeds: Vec<String>, patience: Duration, ahead: usize) -> Arc<Self> {
         let (known, doubt) = Default::default();
         Arc::new(Self {
@@ -78,18 +78,18 @@ impl Routes {
         })
     }
 
-    /// Ends what is under way, and closes all connections.
+    /// Aborts all requests in flight and closes all connections.
     pub(crate) fn hang_up(&self) {
         self.tasks.abort();
         self.peers.hang_up();
     }
 
-    /// How long somebody waits for the cluster at most.
+    /// Returns the longest time a request waits for the cluster.
     pub(crate) fn patience(&self) -> Duration {
         self.patience
     }
 
-    /// A partition of a shard, on whichever nodes have it.
+    /// Returns a fetcher that reads a partition from any node that stores it.
     pub(crate) fn to(
         self: &Arc<Self>,
         shard: ShardId,
@@ -99,7 +99,7 @@ impl Routes {
         Arc::new(Afar { routes: Arc::clone(self), partition: partition.clone(), place: raw(place), shard })
     }
 
-    /// Waits until somebody was not answered.
+    /// Waits until an RPC sent with `try_at` fails.
     pub(crate) async fn until_doubt(&self) {
         self.doubt.notified().await;
     }
@@ -112,7 +112,7 @@ impl Routes {
         *self.known.lock() = known;
     }
 
-    /// Where to ask, as long as nobody answers: first whoever leads a shard, then the others.
+    /// Returns the addresses to try for a shard, in order: its leader, the other members, then the seeds.
     pub(crate) fn nodes(&self, shard: ShardId) -> Vec<String> {
         let known = self.known.lock();
         let leader = known.leaders.get(shard as usize).copied().flatten().and_then(|leader| known.members.get(&leader));
@@ -121,10 +121,10 @@ impl Routes {
         all.filter(|address| named.insert(*address)).cloned().collect()
     }
 
-    /// Asks one node.
+    /// Sends a request to one node and returns the encoded response.
     ///
     /// # Errors
-    /// Why it has no answer.
+    /// The reason why no response arrived.
     pub(crate) async fn call(
         &self,
         address: &str,
@@ -135,7 +135,8 @@ impl Routes {
         self.peers.call(address, lane, encode(request), patience).await
     }
 
-    /// The same, for whoever goes on to another one where it has no answer.
+    /// Sends a request to one node. On failure, signals that the cached metadata may be stale and returns `None`, so
+    /// that the caller can try the next node.
     pub(crate) async fn try_at(
         &self,
         address: &str,
@@ -150,10 +151,10 @@ impl Routes {
         answer.ok()
     }
 
-    /// Asks one node after the other until one has an answer that `accept` takes, each for so long.
+    /// Tries the nodes in turn, each with the given timeout, until `accept` returns `Some` for a response.
     ///
     /// # Errors
-    /// [`Error::Timeout`] if there was none until `late`.
+    /// [`Error::Timeout`] if no response is accepted before the deadline `late`.
     pub(crate) async fn ask_around<T: DeserializeOwned, R>(
         &self,
         shard: ShardId,
@@ -177,32 +178,32 @@ impl Routes {
         }
     }
 
-    /// What those are told who have waited too long for any node.
+    /// Returns the error for a request that no node answered within the request timeout.
     pub(crate) fn unreached(&self) -> Error {
         let way_out =
-            "try again; where no node is ever reached, check the seeds: they are addresses of the cluster's own port";
-        Error::Timeout { what: "an answer from the cluster", after: self.patience, way_out }
+            "try again; if no node is ever reached, check that the seeds use the cluster port, not the Kafka port";
+        Error::Timeout { what: "waiting for a response from the cluster", after: self.patience, way_out }
     }
 
-    /// Waits as a thread for what is done on the runtime.
+    /// Runs `work` on the router's runtime and blocks the calling thread until it finishes.
     ///
     /// # Errors
-    /// Its own, and [`Error::Closed`].
+    /// The error of `work`, or [`Error::Closed`] if the runtime has stopped.
     pub(crate) fn wait_here<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
         let (sender, receiver) = channel::bounded(1);
         self.tasks.spawn(async move {
-            // Who has asked waits for it.
+            // The send cannot fail, because the caller is blocked on the receiver.
             let _ = sender.send(work.await);
         });
-        // Nobody does anything on a runtime that has ended.
+        // A stopped runtime drops the task, which closes the channel.
         blocking(|| receiver.recv()).unwrap_or(Err(Error::Closed { what: "the broker" }))
     }
 }
 
-/// A partition that the nodes have.
+/// A partition that is read from other nodes over RPC.
 #[derive(Clone, Debug)]
 struct Afar {
     routes: Arc<Routes>,
@@ -236,7 +237,7 @@ impl OtherReplicas for Afar {
     }
 }
 
-/// Who is fed. Where nobody does it any more the reader is told.
+/// A guard for a reader's prefetch buffer. Dropping it fails the reader with [`Error::Closed`].
 struct Fed(Arc<Feed>);
 
 impl Drop for Fed {
@@ -250,13 +251,14 @@ impl Afar {
         let (routes, shard) = (Arc::clone(&self.routes), self.shard);
         self.routes.wait_here(async move {
             let late = Instant::now() + routes.patience;
-            // One that is behind may not know the topic yet.
+            // Try the next node on any error: a lagging node may not know the topic yet.
             let accept = |told: Result<T, Fault>| told.ok();
             routes.ask_around(shard, &request, TRY, late, accept).await
         })
     }
 
-    /// Fetches for a reader until that has left. It stays with a node that answers, and else goes on to the next.
+    /// Fills a reader's prefetch buffer until the reader is dropped. Stays with one node until it fails, then tries the
+    /// next.
     async fn fetch(self, fed: Fed) {
         let (feed, routes) = (&*fed.0, &*self.routes);
         let (mut next, mut failing) = (0, None);
@@ -270,7 +272,7 @@ impl Afar {
                     if is_behind { (feed.ahead() as u32, Duration::ZERO) } else { (WAITED_BYTES, HOLD) };
                 let read = Visit::Read { place: self.place, from, bytes, hold_ms: hold.as_millis() as u32 };
                 let lane = if is_behind { Lane::Bulk } else { Lane::News };
-                // The next batch may be much longer than what was asked for.
+                // After a failure allow more time: the next batch may be much larger than the requested size.
                 let patience = if failing.is_some() { HAUL } else { try_with(bytes as usize) + hold };
                 routes.try_at(address, lane, &Request::Visit(read), patience).await
             };
@@ -279,7 +281,7 @@ impl Afar {
                 Some(Portion::Some { log, next, batches }) => {
                     let batches: Result<Vec<_>, _> =
                         batches.into_iter().map(|batch| Received::check(batch.into())).collect();
-                    // Others have more than a node that is behind.
+                    // An empty response to a catch-up fetch means that this node lags, so try another.
                     let is_nothing = |batches: &Vec<_>| batches.is_empty() && next <= from && feed.is_behind();
                     if let Some(batches) = batches.ok().filter(|batches| !is_nothing(batches)) {
                         feed.put(log, next, batches);
@@ -306,7 +308,7 @@ impl Afar {
 
 #[cfg(test)]
 impl Routes {
-    /// To nobody.
+    /// Returns a router that knows no nodes.
     pub(crate) fn nowhere() -> Arc<Self> {
         use crate::cluster::rpc::transport::Sockets;
         use crate::cluster::rpc::{Hello, PeerSecurity};

@@ -1,8 +1,8 @@
-//! A node as a task of somebody else's runtime, on a network of theirs: how `tests/cluster` runs whole clusters in one
-//! thread, with links, disks and clocks that fail by a seed.
+//! Entry points that run a node on the caller's runtime and network. `tests/cluster` uses them to run whole clusters in
+//! one thread, with seeded network, disk and clock faults.
 //!
-//! For those tests alone. In a task nothing may wait as a thread does, so what the public API waits for is here to be
-//! awaited.
+//! This module is only for those tests. A simulated task must not block, so the module provides async variants of the
+//! blocking calls in the public API.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,24 +19,21 @@ use crate::common::config::TopicConfig;
 use crate::common::error::Result;
 use crate::common::types::TopicName;
 
-/// Has all dice that are thrown in this thread follow from `seed`: with them elections begin.
+/// Seeds this thread's RNG, which determines the Raft election timeouts.
 pub fn load_dice(seed: u64) {
     runtime::load_dice(seed);
 }
 
-/// Opens the broker that is to be one of several.
-///
-/// # Errors
-/// As [`BrokerBuilder::open`].
+/// Opens a broker that is to become a cluster node through [`start`].
 pub fn open(broker: BrokerBuilder) -> Result<Broker> {
     broker.for_node().open()
 }
 
-/// Makes a broker one of several, as [`NodeBuilder::open`](crate::NodeBuilder::open) does, on the current runtime. It
-/// ends with the broker. Not for `recover_alone`, whose end waits as a thread.
+/// Starts a cluster node for `broker` on the current runtime, like [`NodeBuilder::open`](crate::NodeBuilder::open). The
+/// node stops with the broker. `force_new_cluster` is not supported, because its last step blocks.
 ///
 /// # Errors
-/// As there.
+/// As [`NodeBuilder::open`](crate::NodeBuilder::open).
 pub async fn start(broker: &Broker, cluster: &Cluster, net: Arc<dyn Net>) -> Result<()> {
     cluster.check()?;
     let running = Running::start(broker, cluster, net).await?;
@@ -44,10 +41,10 @@ pub async fn start(broker: &Broker, cluster: &Cluster, net: Arc<dyn Net>) -> Res
     Ok(())
 }
 
-/// Makes a topic, as [`TopicBuilder::create`](crate::TopicBuilder::create) does.
+/// Creates a topic. The async variant of [`TopicBuilder::create`](crate::TopicBuilder::create).
 ///
 /// # Errors
-/// As there.
+/// As [`TopicBuilder::create`](crate::TopicBuilder::create).
 pub async fn create_topic(broker: &Broker, name: &str, config: TopicConfig) -> Result<()> {
     config.check()?;
     let cluster = broker.cluster()?;
@@ -56,46 +53,47 @@ pub async fn create_topic(broker: &Broker, name: &str, config: TopicConfig) -> R
     node.decide(0, Item::from(Change::Create { name, id, config })).await.map(drop)
 }
 
-/// Deletes a topic, as [`Broker::delete_topic`] does.
+/// Deletes a topic. The async variant of [`Broker::delete_topic`].
 ///
 /// # Errors
-/// As there.
+/// As [`Broker::delete_topic`].
 pub async fn delete_topic(broker: &Broker, topic: &Topic) -> Result<()> {
     let change = Change::Delete { name: topic.name().clone(), id: topic.id() };
     broker.cluster()?.node()?.decide(0, change.into()).await.map(drop)
 }
 
-/// Changes a topic's settings, as [`Topic::alter`] does, but for trying again where another change came first.
+/// Changes a topic's settings. The async variant of [`Topic::alter`], but it does not retry after a concurrent change.
 ///
 /// # Errors
-/// As there.
+/// As [`Topic::alter`].
 pub async fn alter_topic(broker: &Broker, topic: &Topic, after: TopicConfig) -> Result<()> {
     let change =
         Change::Alter { name: topic.name().clone(), id: topic.id(), before: topic.config(), after: after.into() };
     broker.cluster()?.node()?.decide(0, change.into()).await.map(drop)
 }
 
-/// Lets go of a partition's first records, as [`Topic::delete_records_before`] does.
+/// Deletes a partition's records before an offset. The async variant of [`Topic::delete_records_before`].
 ///
 /// # Errors
-/// As there.
+/// As [`Topic::delete_records_before`].
 pub async fn delete_records_before(broker: &Broker, topic: &Topic, partition: u32, before: u64) -> Result<()> {
     let (cluster, place) = (broker.cluster()?, (topic.id(), partition));
     let shard = topic.partition(partition)?.replicated().map_or(0, |replicated| replicated.shard);
     cluster.node()?.decide(shard, Change::Trim { place, before }.into()).await.map(drop)
 }
 
-/// Has a member leave, as [`ClusterHandle::remove`](crate::ClusterHandle::remove) does.
+/// Starts removing a member. The async variant of [`ClusterHandle::remove`](crate::ClusterHandle::remove).
 ///
 /// # Errors
-/// As there.
+/// As [`ClusterHandle::remove`](crate::ClusterHandle::remove).
 pub async fn remove(broker: &Broker, name: &str) -> Result<()> {
     let cluster = broker.cluster()?;
     let node = cluster.member(name)?;
     cluster.node()?.decide(0, Item::Dismiss { node }).await.map(drop)
 }
 
-/// Has each sync of a node's entries take so much longer, if it runs on a simulated disk and has a place.
+/// Adds a delay to every fsync of a node's Raft log. Has no effect unless the node is a member and uses a simulated
+/// disk.
 pub fn delay_syncs(cluster: &ClusterHandle, by: Duration) {
     if let Some(node) = cluster.node().ok().filter(|node| node.ledger().is_some()) {
         node.taken_up().wal.delay_syncs(by);

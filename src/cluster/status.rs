@@ -1,4 +1,4 @@
-//! A cluster at a glance, as plain values.
+//! The status of a cluster, as plain serializable values.
 
 use std::collections::BTreeMap;
 
@@ -13,22 +13,23 @@ use crate::cluster::raft::snapshot::Member;
 use crate::common::error::Error;
 use crate::common::types::PartitionId;
 
-/// Who belongs to a cluster and how far it is, as one node knows it.
+/// The members of a cluster and the progress of its shards, as seen by one node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ClusterStatus {
-    /// The cluster's id, which no other has; `None` while the node has no place.
+    /// The unique ID of the cluster. `None` until the node has bootstrapped or joined a cluster.
     pub cluster: Option<String>,
-    /// The node that says so; `None` while it has no place.
+    /// The ID of the reporting node. `None` until the node has bootstrapped or joined a cluster.
     pub node: Option<u64>,
-    /// By their ids.
+    /// The members of the cluster, ordered by node ID.
     pub members: Vec<MemberStatus>,
-    /// By their numbers.
+    /// The status of each shard, indexed by shard number.
     pub shards: Vec<ShardStatus>,
-    /// The node's disk is full: it is behind until there is room, and then goes on by itself. The others do not wait.
+    /// True if the node's disk is full. The node lags until space is freed, and then resumes by itself. The other nodes
+    /// do not wait for it.
     pub is_short_of_space: bool,
-    /// Why the node takes part no more, if so; or why it finds no place, as when its name is another's. Then it goes on
-    /// asking.
+    /// The reason why the node has stopped participating in the cluster, or why it cannot join (for example, a
+    /// duplicate name). A node that cannot join keeps retrying.
     pub failure: Option<String>,
 }
 
@@ -36,47 +37,49 @@ pub struct ClusterStatus {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct MemberStatus {
-    /// No other node ever has it.
+    /// The node ID, which is never reused within the cluster.
     pub id: u64,
-    /// What it calls itself; no other member does.
+    /// The configured name of the node, unique among the members.
     pub name: String,
-    /// Where its peers reach it.
+    /// The address at which other nodes reach this node.
     pub address: String,
-    /// It is giving up its shards.
+    /// True while the node is being removed and its shards are moving to other nodes.
     pub is_leaving: bool,
 }
 
-/// A group that decides on some of all partitions.
+/// The status of a shard: a Raft group that replicates a subset of the partitions.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ShardStatus {
-    /// Who leads it, if anybody does as far as this node knows.
+    /// The node ID of the shard's leader, or `None` if the reporting node knows of no leader.
     pub leader: Option<u64>,
-    /// Higher with each leader.
+    /// The current Raft term, which increases with each election.
     pub term: u64,
-    /// Of these most must be there.
+    /// The IDs of the voting replicas. A majority of them must be available to commit.
     pub voters: Vec<u64>,
-    /// These have a copy, and no vote.
+    /// The IDs of the replicas that receive the log but do not vote.
     pub learners: Vec<u64>,
-    /// Those that are to vote, the one that is to lead first. They are others than `voters` while the shard moves.
+    /// The IDs of the nodes assigned as voters, preferred leader first. Differs from `voters` during a reassignment.
     pub preferred: Vec<u64>,
-    /// This node has the shard's records. Else it is fetching them, or has no part in the shard: then `last` and `applied`
-    /// stand still.
+    /// True if the reporting node stores all of the shard's records. If false, the node is still fetching them or is
+    /// not a replica of the shard, and `last` and `applied` may not advance.
     pub is_local: bool,
-    /// The last decision that this node has heard of.
+    /// The index of the last entry in the reporting node's Raft log.
     pub last: u64,
-    /// The last that it has done.
+    /// The index of the last Raft entry that the reporting node has applied.
     pub applied: u64,
-    /// The last that each of the others has, by their ids. Only the leader knows: elsewhere there is nothing.
+    /// The last log index replicated to each replica, by node ID. Empty unless the reporting node is the leader.
     pub reached: BTreeMap<u64, u64>,
-    /// Those that answer this node, have the records, and have done all that was decided a second before they were asked.
-    /// They are asked once a second. A voter that is missing here is down, cut off or catching up, has a full disk,
-    /// or has a corrupt segment that it could not repair.
+    /// The IDs of the in-sync replicas (ISR): those that respond to the reporting node, store the records, and have
+    /// applied everything that was committed a second before the check. The check runs once per second.
+    ///
+    /// A voter that is missing here is down, unreachable or catching up, has a full disk, or has a corrupt segment that
+    /// it could not repair.
     pub in_sync: Vec<u64>,
 }
 
 impl ClusterStatus {
-    /// What a program knows that reaches no node.
+    /// Builds the status that a cluster client reports when it cannot reach any node.
     pub(crate) fn last_known(cluster: u128, members: &BTreeMap<NodeId, String>, error: &Error) -> Self {
         let member = |(id, address): (&NodeId, &String)| MemberStatus {
             id: *id,
@@ -92,7 +95,7 @@ impl ClusterStatus {
         }
     }
 
-    /// The id of the member that leads a partition, if anybody does as far as this node knows.
+    /// Returns the node ID of a partition's leader, or `None` if the reporting node knows of no leader.
     pub fn leader_of(&self, topic: &Topic, partition: PartitionId) -> Option<u64> {
         let shard = shard_of(topic.name().as_str(), (topic.id(), partition), self.shards.len());
         self.shards.get(shard as usize)?.leader

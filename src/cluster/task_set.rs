@@ -1,4 +1,4 @@
-//! The tasks of a node, or of a visitor: where they run, and how they end.
+//! The runtime and background tasks of a node or cluster client, and their shutdown.
 
 use std::future::Future;
 use std::sync::{Arc, OnceLock, Weak};
@@ -16,25 +16,25 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
-/// What runs for a broker of a cluster. Everything ends with it.
+/// The background tasks of a node or cluster client. Dropping the set aborts them.
 #[derive(Debug)]
 pub(crate) struct Crew {
     tasks: Tasks,
-    /// `None` where that is another's.
+    /// The runtime, if this set owns it. `None` if the tasks run on the caller's runtime.
     runtime: Mutex<Option<Runtime>>,
-    /// Of the consumers of this broker that are members of groups.
+    /// The mailboxes of this broker's consumers that are group members.
     posts: Mutex<Vec<Weak<Post>>>,
 }
 
-/// What was found, and news of it.
+/// The result slot of a group admin request, and the notification that it has been filled.
 type Found = (OnceLock<Result<Findings>>, Notify);
 
-/// Who is to find it. Where it ends before, whoever waits is told that.
+/// The sending side of an admin result slot. If dropped without a result, it reports [`Error::Closed`] to the waiter.
 struct Finder(Arc<Found>);
 
 impl Finder {
     fn tell(&self, found: Result<Findings>) {
-        // The first word counts.
+        // The first result wins.
         let _ = self.0.0.set(found);
         self.0.1.notify_all();
     }
@@ -46,10 +46,10 @@ impl Drop for Finder {
     }
 }
 
-/// Makes a runtime of its own, and waits until something has started there.
+/// Creates a runtime, blocks until `starting` has completed on it, and returns the result with the runtime.
 ///
 /// # Errors
-/// Those of `starting`; [`Error::Listen`] if the system gives no threads.
+/// The error of `starting`, or [`Error::Listen`] if the runtime's threads cannot be created.
 pub(crate) fn start<T: Send>(address: &str, starting: impl Future<Output = Result<T>> + Send) -> Result<(T, Runtime)> {
     outside_of_tasks(|| {
         let runtime = runtime(address)?;
@@ -57,7 +57,8 @@ pub(crate) fn start<T: Send>(address: &str, starting: impl Future<Output = Resul
     })
 }
 
-/// Does what tokio refuses, with a panic, in a task: the program may have a runtime too.
+/// Runs `work` outside any tokio context, on a temporary thread if needed. The application may call from its own
+/// runtime, where tokio panics on `block_on` and on runtime shutdown.
 fn outside_of_tasks<R: Send>(work: impl FnOnce() -> R + Send) -> R {
     if Handle::try_current().is_err() {
         return work();
@@ -65,13 +66,13 @@ fn outside_of_tasks<R: Send>(work: impl FnOnce() -> R + Send) -> R {
     std::thread::scope(|scope| scope.spawn(work).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Ends a runtime whose tasks were told to. One that has waited for the disk goes on to its next `await`, and would panic
-/// there if the timers were gone.
+/// Shuts down a runtime after waiting for its aborted tasks to exit. A task that is blocked on disk I/O still runs to
+/// its next `await`, and would panic there if the timer driver were already gone.
 fn wind_up(runtime: Runtime, routes: &Routes, patience: Duration) {
     let late = Deadline::after(patience);
     while runtime.metrics().num_alive_tasks() > 0 && late.left().is_some() {
         routes.hang_up();
-        // Nobody tells of the last one's end.
+        // tokio has no notification for the exit of the last task, so poll.
         std::thread::park_timeout(Duration::from_millis(1));
     }
     runtime.shutdown_timeout(patience);
@@ -80,18 +81,18 @@ fn wind_up(runtime: Runtime, routes: &Routes, patience: Duration) {
 fn runtime(address: &str) -> Result<Runtime> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let mut builder = Builder::new_multi_thread();
-    // Half of the cores: a decision is many short steps, and each that wakes another thread costs more than it does.
+    // Use half of the cores: a commit is many short steps, and waking another thread costs more than such a step.
     let built = builder.worker_threads((cores / 2).clamp(1, 4)).thread_name("headwater-cluster").enable_all().build();
     built.map_err(|source| Error::Listen { address: address.into(), source: Arc::new(source) })
 }
 
 impl Crew {
-    /// Nobody yet, on the current runtime.
+    /// Creates an empty task set on the current runtime.
     pub(crate) fn new() -> Self {
         Self { tasks: Tasks::new(), runtime: Mutex::default(), posts: Mutex::default() }
     }
 
-    /// Has the runtime end with the tasks.
+    /// Takes ownership of the runtime, so that it is shut down together with the tasks.
     pub(crate) fn own(&self, runtime: Runtime) {
         self.runtime.lock().replace(runtime);
     }
@@ -100,7 +101,7 @@ impl Crew {
         self.tasks.spawn(task);
     }
 
-    /// Has somebody speak for a consumer.
+    /// Spawns a task that forwards a consumer's mailbox to the group coordinator.
     pub(crate) fn carry(&self, courier: &Arc<impl Courier>, post: Arc<Post>) {
         {
             let mut posts = self.posts.lock();
@@ -110,10 +111,10 @@ impl Crew {
         self.spawn(carry(Arc::clone(courier), Carried(post)));
     }
 
-    /// Has whoever coordinates look into something, and waits for it as a thread.
+    /// Sends an admin request to the group coordinator and blocks until the response arrives.
     ///
     /// # Errors
-    /// As [`inquire`]; [`Error::Closed`].
+    /// As [`send_admin_request`], or [`Error::Closed`].
     pub(crate) fn ask(&self, courier: &Arc<impl Courier>, inquiry: Inquiry) -> Result<Findings> {
         let found: Arc<Found> = Arc::new((OnceLock::new(), Notify::new()));
         let (courier, theirs) = (Arc::clone(courier), Finder(Arc::clone(&found)));
@@ -121,12 +122,14 @@ impl Crew {
         found.1.wait(Deadline::never(), || found.0.get().cloned()).expect("there is no deadline")
     }
 
-    /// Has the members of groups leave, so that others need not wait until they are missed.
+    /// Makes all local consumers leave their groups, so that the groups rebalance without waiting for a session
+    /// timeout.
     pub(crate) fn leave_groups(&self) {
         self.posts.lock().iter().filter_map(Weak::upgrade).for_each(|post| post.leave());
     }
 
-    /// Ends all that runs, once; `before` is what is to be done first, on the runtime if that is its own.
+    /// Calls `before`, with the runtime if this set owns it, and then stops all tasks. Returns `false` without doing
+    /// anything if the tasks were already stopped.
     pub(crate) fn end(&self, routes: &Routes, patience: Duration, before: impl FnOnce(Option<&Runtime>)) -> bool {
         if self.tasks.is_empty() {
             return false;
@@ -148,7 +151,7 @@ mod tests {
     use super::*;
     use crate::cluster::raft::runtime::blocking;
 
-    /// Tells, when it is dropped, whether that is by a panic.
+    /// A guard that reports whether it was dropped during a panic.
     struct Witness(std::sync::mpsc::Sender<bool>);
 
     impl Drop for Witness {
@@ -158,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_that_waits_for_the_disk_at_the_end_does_not_panic() {
+    fn task_blocked_on_disk_at_shutdown_does_not_panic() {
         let ((crew, runtime), (tell, told)) = (start("", async { Ok(Crew::new()) }).expect("started"), channel());
         crew.own(runtime);
         crew.spawn(async move {

@@ -1,4 +1,4 @@
-//! A visitor's part in a cluster: it has things decided, and speaks for its consumers, by way of whichever node answers.
+//! A cluster client's connection, which sends proposals and group RPCs through any node that responds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,18 +21,19 @@ use crate::common::error::Result;
 use crate::common::types::{Offset, TopicPartition};
 use crate::platform::fs::Fs;
 
-/// What a visitor has in place of a node.
+/// A cluster client's connection to the cluster. It provides the replication and group interfaces that a node provides
+/// for a member.
 #[derive(Debug)]
 pub(crate) struct Guide {
     pub(crate) routes: Arc<Routes>,
-    /// This visitor's number, by which what it asks for is known.
+    /// The random ID of this client, which the cluster uses to deduplicate its proposals.
     visitor: NodeId,
     fs: Arc<dyn Fs>,
     proposals: Arc<Proposals>,
 }
 
 impl Guide {
-    /// Draws its numbers from `fs`.
+    /// Creates a connection. `fs` supplies the random client ID and session IDs.
     pub(crate) fn new(fs: Arc<dyn Fs>, routes: Arc<Routes>) -> Arc<Self> {
         let proposals = Arc::new(Proposals::new(Arc::clone(&routes)));
         Arc::new(Self { routes, visitor: fs.random() | Origin::VISITOR, fs, proposals })
@@ -42,12 +43,12 @@ impl Guide {
         self.visitor
     }
 
-    /// What is to be decided.
+    /// Returns the client's proposal queues.
     pub(crate) fn proposals(&self) -> &Arc<Proposals> {
         &self.proposals
     }
 
-    /// How the cluster is, as a node says that answers; what was last known where none does.
+    /// Fetches the cluster status from any node. Returns the last known members if no node responds.
     pub(crate) fn status(&self) -> ClusterStatus {
         let routes = Arc::clone(&self.routes);
         let asked = self.routes.wait_here(async move {
@@ -78,7 +79,7 @@ impl Replication for Guide {
         self.proposals.change_all(changes)
     }
 
-    /// It never coordinates anything.
+    /// Returns `None`, because a cluster client is never a leader or coordinator.
     fn term(&self) -> Option<u64> {
         None
     }

@@ -1,4 +1,6 @@
-//! A broker that has nothing of its own: its topics are a cluster's, of which it is no member.
+//! The cluster client: a [`Broker`] without local data, which uses a cluster's topics without being a member.
+//!
+//! This file has the builder and the metadata cache. `connection` sends the client's proposals and group RPCs.
 
 pub(crate) mod connection;
 
@@ -35,29 +37,29 @@ use crate::common::types::{TopicId, TopicName};
 use crate::net::security::tls::Tls;
 use crate::platform::time::Deadline;
 
-/// How long to wait before another node is asked how things are.
+/// The delay before metadata is requested from the next node.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long a closing broker waits for its threads.
 const END_WAIT: Duration = Duration::from_secs(1);
 const READ_AHEAD_MAX: u32 = 64 << 20;
 
 impl Broker {
-    /// Uses a cluster without being a member: no data directory, no vote, and nobody waits for it. `seeds` are addresses of
-    /// some of its nodes, as those know each other; one that answers is enough to find all.
+    /// Returns a builder for a cluster client, which uses a cluster without being a member. The client has no data
+    /// directory and no vote, and the cluster never waits for it. `seeds` are the node-to-node addresses of some nodes;
+    /// one reachable seed is enough to discover the rest.
     ///
-    /// What comes of it is a broker like any other, with the cluster's topics and groups. A producer's records go to the
-    /// nodes that lead, and are sent again where an answer was lost: they are stored once. A consumer is sent records ahead
-    /// of its polls, and goes on at another node when one ends. [`docs::cluster`](crate::docs::cluster) says what is
-    /// different.
+    /// The result is an ordinary [`Broker`] with the cluster's topics and groups. Producers send records to the shard
+    /// leaders and retry if a response is lost, without creating duplicates. Consumers prefetch records and fail over
+    /// to another node when one stops. [`docs::cluster`](crate::docs::cluster) lists the differences from a node.
     ///
     /// ```
-    /// use headwater::{Broker, Cluster, Error, Record, Start};
+    /// use headwater::{Broker, ClusterConfig, Error, Record, Start};
     /// use std::time::Duration;
     /// # fn main() -> headwater::Result<()> {
-    /// let node = Broker::builder().in_memory().cluster(Cluster::new("a", "127.0.0.1:0").insecure()).open()?;
+    /// let node = Broker::builder().in_memory().cluster(ClusterConfig::new("a", "127.0.0.1:0").insecure()).open()?;
     /// node.topic("orders").create()?.producer()?.send(Record::new("paid 19.90"))?;
     /// # let members = || node.cluster().map(|cluster| cluster.status().members);
-    /// # while members()?.is_empty() { std::thread::yield_now() } // until it has founded its cluster
+    /// # while members()?.is_empty() { std::thread::yield_now() } // wait for bootstrap
     /// let address = node.cluster()?.status().members[0].address.clone();
     ///
     /// let remote = Broker::connect([address]).insecure().open()?;
@@ -66,7 +68,7 @@ impl Broker {
     /// assert_eq!(batch.iter().next().map(|record| record.value()), Some(&b"paid 19.90"[..]));
     /// batch.commit()?;
     ///
-    /// let refused = remote.cluster()?.remove("a").unwrap_err(); // that is for members
+    /// let refused = remote.cluster()?.remove("a").unwrap_err(); // only nodes can remove members
     /// assert!(matches!(refused, Error::Unsupported { .. }));
     /// # Ok(())
     /// # }
@@ -81,7 +83,7 @@ impl Broker {
     }
 }
 
-/// Sets up a broker that uses a cluster without being a member: see [`Broker::connect`].
+/// A builder for a broker that uses a cluster without being a member. Created by [`Broker::connect`].
 #[derive(Clone, Debug)]
 #[must_use = "a builder does nothing until `open`"]
 pub struct VisitorBuilder {
@@ -92,52 +94,54 @@ pub struct VisitorBuilder {
 }
 
 impl VisitorBuilder {
-    /// Shows the nodes a certificate, and asks for theirs, as they do among themselves.
+    /// Connects with mutual TLS, as the nodes do among themselves: the client presents a certificate and verifies the
+    /// node's.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, tls: Tls) -> Self {
         self.security = Some(PeerSecurity::Tls(tls));
         self
     }
 
-    /// Talks in the clear, and believes whoever answers: for clusters that do so themselves.
+    /// Connects without encryption or authentication. Use this for clusters whose nodes are configured as insecure.
     pub fn insecure(mut self) -> Self {
         self.security = Some(PeerSecurity::Insecure);
         self
     }
 
-    /// How long anything waits for the cluster at most: opening, a send, a change, a consumer whose partition no node has.
-    /// Default: 30 seconds.
+    /// Sets how long an operation waits for the cluster before it times out. Applies to opening, sends, administrative
+    /// changes, and consumers whose partition is unavailable on every node. Default: 30 seconds.
     #[doc(alias = "delivery.timeout.ms")]
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
         self.patience = timeout;
         self
     }
 
-    /// How many bytes of a partition may lie ready for a consumer that has not asked for them yet. As much may be on its way,
-    /// and a batch that is larger comes as a whole. 64 MiB at most; default: 1 MiB.
+    /// Sets how many bytes are prefetched per partition for a consumer. The same amount may also be in flight, and a
+    /// larger batch is always fetched whole. Default: 1 MiB; maximum: 64 MiB.
     #[doc(alias = "max.partition.fetch.bytes")]
     pub fn read_ahead(mut self, bytes: u32) -> Self {
         self.read_ahead = bytes;
         self
     }
 
-    /// Reaches the cluster, and learns which topics there are.
+    /// Connects to the cluster and loads its topic list.
     ///
     /// # Errors
-    /// [`Error::Timeout`] if no node answers; [`Error::Unsupported`] if one refuses, with its reason;
-    /// [`Error::InvalidConfig`].
+    /// [`Error::Timeout`] if no node responds. [`Error::Unsupported`], with the node's reason, if a node rejects the
+    /// connection. [`Error::InvalidConfig`] if there are no seeds, no security is chosen, or `read_ahead` is out of
+    /// range.
     pub fn open(self) -> Result<Broker> {
         let Self { seeds, security, patience, read_ahead } = self;
         let refuse = |setting, value: String, limit: &str| Error::InvalidConfig { setting, value, limit: limit.into() };
         let Some(first) = seeds.first().cloned() else {
-            return Err(refuse("seeds", "none".into(), "the address of one node must be given"));
+            return Err(refuse("seeds", "none".into(), "give the address of at least one node"));
         };
         let security = security.ok_or_else(|| {
-            let limit = "how the nodes are trusted must be said: `tls`, or `insecure` where nobody else is";
+            let limit = "no security is configured for the connection; call `tls`, or `insecure` on a trusted network";
             refuse("cluster", first.clone(), limit)
         })?;
         if !(1..=READ_AHEAD_MAX).contains(&read_ahead) {
-            return Err(refuse("read_ahead", read_ahead.to_string(), "1 byte to 64 MiB are allowed"));
+            return Err(refuse("read_ahead", read_ahead.to_string(), "must be from 1 byte to 64 MiB"));
         }
         let broker = Broker::builder().in_memory().max_topics(usize::MAX).open()?;
         let (visitor, runtime) = task_set::start(&first, async {
@@ -153,12 +157,12 @@ impl VisitorBuilder {
     }
 }
 
-/// What runs for such a broker.
+/// The connection and background tasks of a broker that was opened with [`Broker::connect`].
 #[derive(Debug)]
 pub(crate) struct Visitor {
     pub(crate) guide: Arc<Guide>,
     crew: Crew,
-    /// Kept for those who name producers.
+    /// Keeps the producer ID stub alive; the broker holds only a weak reference to it.
     _nobody: Arc<Nobody>,
 }
 
@@ -191,7 +195,7 @@ impl Carrier for Visitor {
         self.crew.carry(&self.guide, post);
     }
 
-    /// Groups are looked after on nodes.
+    /// Always fails, because group admin requests are only available on nodes.
     fn ask(&self, _: Inquiry) -> Result<Findings> {
         Err(Error::NotCoordinator { what: "the groups".into() })
     }
@@ -211,34 +215,34 @@ impl Attached for Visitor {
     }
 }
 
-/// Names no producers.
+/// A producer ID store that rejects every change, because cluster clients do not support named producers.
 #[derive(Debug)]
 struct Nobody;
 
 impl Keeper for Nobody {
     fn change(&self, _: &mut dyn FnMut(&mut Table) -> Result<()>) -> Result<()> {
-        let what =
-            "producers have names on members of the cluster only; here, what is sent again is stored once without";
+        let what = "named producers are only supported on cluster members; omit the name, because a cluster client already deduplicates retries";
         Err(Error::Unsupported { what: what.into() })
     }
 }
 
-/// How many of those that have come are decided together. A new topic is alone: where there are too many, the whole
-/// command is refused.
+/// Returns how many of the leading proposals go into one command. A topic creation is sent alone, because exceeding the
+/// topic limit rejects the whole command.
 fn together(asked: &[Asked]) -> usize {
     let is_new = |asked: &Asked| matches!(asked.item, Item::Create { .. });
     asked.iter().position(is_new).unwrap_or(asked.len()).clamp(1, ITEMS_MAX)
 }
 
-/// The cluster's topics as they are listed here, and what is asked for that changes them.
+/// A cluster client's copy of the cluster's topic list. It also sends the client's proposals, which may change that
+/// list.
 struct Mirror {
     guide: Arc<Guide>,
     registry: Arc<Registry>,
-    /// How far the first shard was when the list was made.
+    /// The metadata shard's applied index that the cached topic list reflects.
     applied: watch::Sender<u64>,
-    /// The same, from before anybody can see the list (T-2).
+    /// The metadata shard's applied index, advanced before the topic list becomes visible (PLACE-2).
     horizon: Progress,
-    /// How far it is to be for somebody who waits.
+    /// The highest metadata index that a caller is waiting for the cache to reach.
     wanted: watch::Sender<u64>,
 }
 
@@ -254,7 +258,7 @@ impl Mirror {
         })
     }
 
-    /// Finds the cluster, and how many shards it has.
+    /// Loads the initial metadata from any seed and returns the number of shards.
     async fn begin(&self, seen: &mut Option<Seen>) -> Result<u32> {
         let late = Instant::now() + self.guide.proposals().patience();
         loop {
@@ -272,11 +276,11 @@ impl Mirror {
         }
     }
 
-    /// Learns from a node what there is, once that has done everything up to `after`. How many shards there are; `None` if
-    /// it does not know, or knows less than others did.
+    /// Fetches metadata from one node, once that node has applied the metadata log up to `after`. Returns the number of
+    /// shards, or `None` if the node has no metadata or its metadata is older than the cache.
     ///
     /// # Errors
-    /// [`Error::Unsupported`] if it does not let this program in.
+    /// [`Error::Unsupported`] if the node rejects this client's handshake.
     async fn look(
         &self,
         address: &str,
@@ -301,7 +305,8 @@ impl Mirror {
         Ok(Some(shards))
     }
 
-    /// Shows what a node has. Whether that could be done. One task does it, with no lock held: others are told.
+    /// Installs a node's metadata in the router and the topic registry, and returns whether that succeeded. Only one
+    /// task calls this, and it holds no lock, because the update notifies other threads.
     fn show(&self, view: View) -> bool {
         let members = view.members.into_iter().collect();
         self.guide.routes.note(Known { cluster: view.cluster, members, leaders: view.leaders });
@@ -310,7 +315,7 @@ impl Mirror {
             let entry = |Listed { name, id, config: settings }: Listed| -> Result<_> {
                 Ok((TopicName::new(&name)?, Entry { id: TopicId(id), config: config(&settings)? }))
             };
-            // A topic that only a later release understands is not shown.
+            // Skip topics whose settings only a later release understands.
             let listed = topics.into_iter().filter_map(|topic| entry(topic).ok()).collect();
             if self.registry.mirror(listed).is_err() {
                 return false;
@@ -320,7 +325,7 @@ impl Mirror {
         true
     }
 
-    /// Goes on learning what there is, as long as the broker is open. It stays with a node that answers.
+    /// Keeps the metadata current while the broker is open. Long-polls one node until it fails, then moves to the next.
     async fn follow(self: Arc<Self>, mut seen: Option<Seen>) {
         let mut wanted = self.wanted.subscribe();
         for turn in 0.. {
@@ -343,7 +348,7 @@ impl Mirror {
         }
     }
 
-    /// Has everything decided that is asked of a shard here.
+    /// Sends the proposals queued for `shard` to the cluster, one command at a time.
     async fn propose(self: Arc<Self>, shard: ShardId) {
         let line = self.guide.proposals().line(shard);
         let mut asked = Vec::new();
@@ -372,7 +377,7 @@ impl Mirror {
         let decided = guide.routes.ask_around(shard, &request, patience, late, accept).await;
         let (index, decided) = decided.map_err(|_| guide.proposals().late())??;
         if shard == 0 && asked.iter().any(Asked::is_change) {
-            // What was changed is to be found changed here. Who is late finds it so a little later.
+            // Wait until the change is visible in the local cache. After a timeout it becomes visible a little later.
             self.wanted.send_if_modified(|wanted| std::mem::replace(wanted, index.max(*wanted)) < index);
             let _ = timeout_at(late, self.applied.subscribe().wait_for(|applied| *applied >= index)).await;
         }
@@ -382,7 +387,7 @@ impl Mirror {
 
 #[cfg(test)]
 mod tests {
-    //! Somebody who comes as a visitor and asks for what is a node's, and one that was not answered and asks again.
+    //! Tests of how a node handles a cluster client's node-only, malformed and retried requests.
 
     use std::cell::Cell;
 
@@ -404,7 +409,7 @@ mod tests {
     use crate::log::proxy::Told;
     use crate::log::writer::Appending;
 
-    /// A cluster of one node, with a topic.
+    /// Starts a single-node cluster with one topic.
     fn node() -> (Broker, Topic) {
         let cluster = Cluster::new("a", "127.0.0.1:0").insecure();
         let broker = Broker::builder().in_memory().cluster(cluster).open().expect("a node");
@@ -430,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn a_visitor_has_no_vote_and_no_place_and_what_it_asks_for_twice_is_done_once() {
+    fn client_cannot_act_as_node_and_retries_are_deduplicated() {
         let (broker, orders) = node();
         let status = broker.cluster().expect("a cluster").status();
         run(async {
@@ -465,9 +470,9 @@ mod tests {
         assert_eq!(orders.offsets(0).expect("there"), 0..1, "it was stored more than once");
     }
 
-    /// Each of them ended the shard, on all nodes and after each restart.
+    /// Applying any of these proposals would stop the shard on every node, and again after each restart.
     #[test]
-    fn what_a_visitor_has_put_together_wrongly_is_refused_and_the_shard_goes_on() {
+    fn malformed_client_proposal_is_rejected_and_shard_continues() {
         let (broker, orders) = node();
         let status = broker.cluster().expect("a cluster").status();
         let (address, id, number) = (&status.members[0].address, orders.id().0, Cell::new(0));
@@ -504,7 +509,7 @@ mod tests {
             assert_eq!(append(batch(), 1).await, Ok(Ok(0)));
             assert_eq!(propose(0, create("right", 5, ("partitions", "1"))).await, Ok(Ok(1)));
         });
-        // Also where it was decided by a node that did not look.
+        // The partition also rejects a malformed batch that was committed without validation.
         let partition = broker.registry().partition((orders.id(), 0)).expect("there");
         for (mut bytes, count) in [(Vec::new(), 1), (batch(), 2)] {
             let refused = partition.apply(None, Appending { bytes: &mut bytes, count, max_timestamp: Timestamp(0) });
@@ -513,7 +518,7 @@ mod tests {
     }
 
     #[test]
-    fn a_visitor_does_not_read_the_clusters_own_topics() {
+    fn client_cannot_read_internal_topics() {
         let (broker, _) = node();
         broker.users().add("alice", "open sesame").expect("added");
         let own = broker.registry().names_with_ids().into_iter().find(|(name, _)| name.as_str() == "__users");
@@ -533,7 +538,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_topic_is_decided_alone_so_that_its_refusal_is_nobody_elses() {
+    fn topic_creation_is_proposed_in_its_own_command() {
         let proposals = Proposals::new(Routes::nowhere());
         proposals.open([(Arc::new(Places::new(&Checkpoint::default())), Locality::Remote)]);
         let others = || Item::Delete { name: "old".into(), id: 5 };

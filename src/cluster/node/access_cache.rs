@@ -1,8 +1,9 @@
-//! The rules of a cluster as one of its nodes knows them: ACLs, quotas and users, and how old that knowledge may be.
+//! A node's cache of the cluster's access settings (ACLs, quotas and users), with a staleness limit.
 //!
-//! - what most nodes have decided holds here as soon as this node has it in its log.
-//! - whether there is more, only most nodes can say. While there are ACLs or users a node asks again and again; one
-//!   that has had no answer for as long as it was told to go by what it knows, or has none yet, allows nobody anything.
+//! - ACCESS-1: a committed change takes effect on this node as soon as the node has applied it to its log.
+//! - ACCESS-2: only a quorum can confirm that the cache is current. While ACLs or users exist, the node keeps asking
+//!   for that confirmation. If it has had none yet, or none within `max_auth_staleness`, it authorizes only super
+//!   users.
 
 use std::sync::Arc;
 
@@ -12,16 +13,16 @@ use crate::broker::state_store::table::Shared;
 use crate::common::error::Result;
 use crate::net::security::users;
 
-/// What a node keeps of them.
+/// The ACL, user and quota tables that a node caches from their changelogs.
 pub(crate) struct Rules {
     guard: Arc<Guard>,
-    /// On them depends who may do something.
+    /// The ACL and user tables, on which authorization depends.
     on_people: [Arc<dyn Shared>; 2],
     quotas: Arc<dyn Shared>,
 }
 
 impl Rules {
-    /// Those of a broker that has just become a node.
+    /// Creates the cache for a broker that has just become a node.
     ///
     /// # Errors
     /// As [`users::ledger`].
@@ -31,7 +32,7 @@ impl Rules {
         Ok(Self { guard, on_people: [acls, users::ledger(broker)?], quotas })
     }
 
-    /// Has the guard allow nothing until others have said what holds, or go by the rules again.
+    /// Marks the cache as stale or current. While it is stale, only super users are authorized.
     pub(crate) fn set_doubt(&self, is_in_doubt: bool) {
         self.guard.set_doubt(is_in_doubt);
     }
@@ -40,20 +41,20 @@ impl Rules {
         self.guard.is_in_doubt()
     }
 
-    /// Whether there are any that say who may do something, as far as this node knows.
+    /// Returns whether ACLs or users have ever been written, as far as this node knows.
     pub(crate) fn are_any(&self) -> bool {
         self.on_people.iter().any(|ledger| ledger.is_begun())
     }
 
-    /// Whether there may be something to [catch up](Self::catch_up) with. It waits for nothing.
+    /// Returns whether [`catch_up`](Self::catch_up) may have changes to load. Does not block.
     pub(crate) fn have_news(&self) -> bool {
         self.on_people.iter().chain([&self.quotas]).any(|ledger| ledger.is_begun())
     }
 
-    /// Has hold here what this node has in its log.
+    /// Loads all changes from the local changelogs into the cached tables.
     ///
     /// # Errors
-    /// Why that cannot be read.
+    /// The error from reading a changelog.
     pub(crate) fn catch_up(&self) -> Result<()> {
         self.on_people.iter().chain([&self.quotas]).try_for_each(|ledger| ledger.catch_up())
     }

@@ -16,9 +16,9 @@ use crate::common::types::{TopicId, TopicName, TopicPartition};
 use crate::platform::fs::Fs;
 use crate::storage::control_file::Owner;
 
-/// Refuses a shard's checkpoint that is corrupt, or that is older than the start of the shard's Raft log (F-28).
+/// Rejects a shard's Raft snapshot if it is corrupt or older than the start of the shard's Raft log (F-28).
 ///
-/// Entries are purged only after a checkpoint covers them. Without that checkpoint nothing has their effect.
+/// Entries are purged only after a snapshot covers them. Without that snapshot their effects would be lost.
 pub(crate) fn check_checkpoint(fs: &dyn Fs, dir: &Path, shard: ShardId, purged: Option<LogId>) -> Result<()> {
     let applied = Checkpoint::read_in(fs, dir, shard)?.applied;
     if applied.map(|applied| applied.index) >= purged.map(|purged| purged.index) {
@@ -32,7 +32,7 @@ pub(crate) fn check_checkpoint(fs: &dyn Fs, dir: &Path, shard: ShardId, purged: 
 }
 
 impl Directory {
-    /// Checks the identity, the Raft log and the shard checkpoints of a cluster node, as the node does when it starts.
+    /// Checks the identity, the Raft log and the shard snapshots of a cluster node, as the node does when it starts.
     /// Does nothing for the directory of a single broker.
     ///
     /// # Errors

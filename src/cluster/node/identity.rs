@@ -1,8 +1,8 @@
-//! Who a node is: the file without which it would be another one.
+//! The identity file, which records the cluster ID and node ID of a data directory.
 //!
-//! `cluster/identity` is text, one fact a line, written as a whole under another name and then renamed (F-27). It is
-//! written once before the node acts as a member, and at each start: who asks after a restart is told apart from who
-//! asked before it.
+//! `cluster/identity` is a text file with one field per line. It is written under a temporary name and then renamed
+//! (F-27). It is first written before the node acts as a member, and again at each start with a higher incarnation, so
+//! that requests sent after a restart are distinguished from earlier ones.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -18,38 +18,38 @@ use crate::platform::fs::replace::replace_file;
 const FIRST_LINE: &str = "headwater cluster "; // F-27: followed by the version
 const VERSION: u32 = 2; // F-18
 
-/// Who a node is.
+/// The persistent identity of a node, as stored in `cluster/identity`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Identity {
     pub(crate) cluster: u128,
     pub(crate) node: NodeId,
-    /// How many groups decide in this cluster; it stays so.
+    /// The number of shards in the cluster, fixed at bootstrap.
     pub(crate) shards: u32,
-    /// Higher at each start.
+    /// A counter that increases at each start of the node.
     pub(crate) incarnation: u64,
-    /// Its cluster is to have no other node, and its recovery is not over.
+    /// True while an unsafe recovery, which makes this node the only member, is in progress.
     pub(crate) is_alone: bool,
-    /// The shards that it reads from other nodes: what it has of their records may be a part, or nothing.
+    /// The shards that the node reads from other nodes, because its own copy of their records is partial or absent.
     pub(crate) remote: BTreeSet<ShardId>,
-    /// Those with whom it founds the cluster, by name and address, in the order of their ids; empty once that is done.
+    /// The names and addresses of the initial members, in node ID order. Empty once bootstrap is complete.
     pub(crate) founders: Vec<(String, String)>,
 }
 
 impl Identity {
-    /// A node with a place in a cluster.
+    /// Creates the identity of a node that has just been assigned its cluster and node ID.
     pub(crate) fn new(Charter { cluster, shards, node }: Charter) -> Self {
         Self { cluster, node, shards, incarnation: 0, is_alone: false, remote: BTreeSet::new(), founders: Vec::new() }
     }
 
-    /// Who this node is, if it is anybody.
+    /// Reads the identity file of an open broker. Returns `None` if the file does not exist.
     ///
     /// # Errors
-    /// [`Error::NotADataDirectory`] if the file makes no sense, [`Error::UnsupportedVersion`], [`Error::Io`].
+    /// [`Error::NotADataDirectory`] if the file is corrupt, [`Error::UnsupportedVersion`], [`Error::Io`].
     pub(crate) fn read(home: &Home) -> Result<Option<Self>> {
         Self::read_in(&*home.fs, &home.dir)
     }
 
-    /// Reads it from a data directory that need not be open.
+    /// Reads the identity file from a data directory that need not be open.
     pub(crate) fn read_in(fs: &dyn Fs, dir: &Path) -> Result<Option<Self>> {
         let path = dir.join(CLUSTER).join(IDENTITY);
         let bytes = match fs.read(&path) {
@@ -58,7 +58,7 @@ impl Identity {
         };
         let refuse = || Error::NotADataDirectory {
             path: path.clone(),
-            reason: "it does not say who this node is; restore it, or remove the directory and join as a new one"
+            reason: "the node identity file is corrupt; restore it, or empty the directory and join as a new node"
                 .into(),
         };
         let text = String::from_utf8(bytes).map_err(|_| refuse())?;
@@ -70,7 +70,7 @@ impl Identity {
         }
     }
 
-    /// Writes it, durably.
+    /// Replaces the identity file atomically and fsyncs it.
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::StorageFull`].
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_who_it_was_and_no_changed_byte_makes_it_another() {
+    fn identity_round_trips_and_detects_any_flipped_byte() {
         let founders = vec![("a".to_string(), "10.0.0.1:7400".to_string()), ("b".into(), "b.example:1".into())];
         let identity = Identity {
             cluster: 7 << 90,

@@ -1,16 +1,15 @@
-//! How the leader of a shard hands over to another replica, of its own accord: to the one that is to lead, or because this
-//! node goes.
+//! Leadership transfer: a shard's leader hands over to the preferred leader, or to any voter when this node stops.
 //!
-//! The engine knows no such thing. There a leader leads until it falls silent, and who has heard of it lately gives nobody
-//! else a vote: an orderly change would cost what a crash costs. Here it costs some round trips.
+//! openraft has no leadership transfer. Its leader stays until it times out, and followers refuse to vote while its
+//! lease lasts, so a planned change would take as long as a crash. This protocol takes a few round trips.
 //!
-//! - H-1: the leader takes no more proposals, and waits until the other has everything that it has.
-//! - H-2: the other has most replicas let go of the leader, and stands for election at once.
+//! - TRANSFER-1: the leader stops accepting proposals and waits until the target has its whole log.
+//! - TRANSFER-2: the target makes a majority of the voters release the leader's lease, and campaigns immediately.
 //!
-//! Whatever fails on the way costs an election as after a crash, and nothing else: who wins one has all that was decided.
+//! A failure at any step only costs a normal election, whose winner has every committed entry.
 //!
-//! - H-3: who stands for election with less than another has cannot win. In the engine both then wait for their next turn,
-//!   and longer than before. Here the other stands at once, unless it has a leader.
+//! - TRANSFER-3: a candidate with a shorter log than a voter cannot get that vote. In openraft both then wait for their
+//!   next election timeout, which is longer than before. Here the voter campaigns immediately, unless it has a leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,18 +26,18 @@ use crate::cluster::protocol::node::{Fault, Replica, Request};
 use crate::cluster::raft::{NodeId, Raft, ShardId, Vote};
 use crate::cluster::rpc::Lane;
 
-/// A replica that is no further behind may vote, and lead.
+/// The largest lag, in entries, at which a replica may become a voter or the leader.
 const CLOSE_BY: u64 = 100;
-/// How long proposals are held up at most.
+/// The timeout of a transfer, and so the longest time that proposals are held back.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// How long the others have to let go of the leader, before the election begins without them.
+/// How long the target waits for the voters to release the leader's lease before it campaigns anyway.
 const LETTING_GO: Duration = Duration::from_millis(250);
 
 impl Node {
-    /// Has another replica lead a shard that this node leads. Whether it does now.
+    /// Transfers the leadership of `shard` from this node to `heir`. Returns whether that node became the leader.
     pub(crate) async fn hand_over(&self, shard: ShardId, heir: NodeId) -> bool {
         let handing = async {
-            // Before anybody is held up: it may be far behind, gone, or have no space.
+            // Check the target before blocking proposals: it may lag, be down, or have a full disk.
             let has = self.rafts()[shard as usize].metrics().borrow().replication.as_ref()?.get(&heir).copied()??;
             let last = self.taken_up().wal.extent(shard).last.map_or(0, |last| last.index);
             (has.index + CLOSE_BY >= last).then_some(())?;
@@ -46,8 +45,8 @@ impl Node {
             self.is_ready(shard, heir).await.then_some(())?;
             let address = self.address_of(shard, heir)?;
             let _held = self.shard(shard).gate.write().await; // H-1
-            // What was let through before stands in the log by then. It need not be done here: a full disk may be why this
-            // node hands over, and then it is not.
+            // After this call, every proposal that passed the gate is in the log. Do not wait for them to be applied: a
+            // full disk may be the reason for the transfer.
             self.rafts()[shard as usize].with_raft_state(|_| ()).await.ok()?;
             let last = self.taken_up().wal.extent(shard).last.map(|last| last.index);
             let is_there = self.until(shard, |metrics| {
@@ -66,24 +65,24 @@ impl Node {
         timeout(PATIENCE, handing).await.is_ok_and(|done| done.is_some())
     }
 
-    /// Whether another node could serve a shard that this one leads: to have the log is not to have applied it.
+    /// Returns whether `node` has all records of `shard` and has applied nearly as much of its log as this node.
     pub(crate) async fn is_ready(&self, shard: ShardId, node: NodeId) -> bool {
         let applied = self.shard(shard).ledger.applied().index();
         let outline = self.ask_outline(shard, node).await;
         outline.is_some_and(|outline| outline.is_complete && outline.applied_index() + CLOSE_BY >= applied)
     }
 
-    /// Stands for election in a shard whose leader hands over, once everything up to `last` is here.
+    /// Campaigns as the target of a leadership transfer, once the local log reaches index `last`.
     ///
     /// # Errors
-    /// [`Fault::NotReady`]: it is not.
+    /// [`Fault::NotReady`] if the log does not reach `last` in time, or the replica is not running.
     pub(crate) async fn take_over(self: &Arc<Self>, shard: ShardId, last: Option<u64>) -> Result<(), Fault> {
         let raft = self.rafts().get(shard as usize).ok_or(Fault::NotReady)?;
         let is_here = self.until(shard, |metrics| (metrics.last_log_index >= last).then(|| metrics.clone()));
         let metrics = timeout(LETTING_GO, is_here).await.map_err(|_| Fault::NotReady)?;
         let vote = Vote::new(metrics.current_term + 1, metrics.id);
         let voters: Vec<NodeId> = metrics.membership_config.membership().voter_ids().collect();
-        // H-2. From the first that does there is no way back.
+        // TRANSFER-2. Once one voter has released the lease, the transfer cannot be cancelled.
         let mut letting_go = JoinSet::new();
         for node in voters.iter().copied().filter(|node| *node != metrics.id) {
             let (this, request) = (Arc::clone(self), Request::LetGo(Replica { shard, node }, vote));
@@ -101,7 +100,7 @@ impl Node {
         raft.trigger().elect().await.map_err(|_| Fault::NotReady)
     }
 
-    /// Votes for who stands for election, or against it (H-3).
+    /// Handles a Raft vote request, and campaigns immediately if the candidate's log is shorter (TRANSFER-3).
     pub(crate) async fn vote(
         &self,
         raft: &Raft,
@@ -123,17 +122,17 @@ impl Node {
             self.let_go(replica, vote).await;
             raft.trigger().elect().await?;
         }
-        // Else the engine would have it wait longer at its next turn, also if that is long after this one.
+        // Hide the longer log, or openraft would extend the candidate's next election timeout, even much later.
         response.last_log_id = last;
         Ok(response)
     }
 
-    /// Has a replica here heed no leader before `vote`. The engine does that for whoever comes with a checkpoint, and passes
-    /// over one that has nothing new.
+    /// Makes a local replica release its leader's lease and ignore leaders older than `vote`. It does so by installing
+    /// an empty snapshot: openraft accepts the sender's vote and then skips the snapshot, which contains nothing new.
     pub(crate) async fn let_go(&self, replica: Replica, vote: Vote) {
         if let Some(raft) = self.replica(replica) {
             let nothing = Snapshot { meta: SnapshotMeta::default(), snapshot: Box::default() };
-            // A replica that has ended votes for nobody.
+            // The error can be ignored, because a stopped replica does not vote.
             let _ = raft.install_full_snapshot(vote, nothing).await;
         }
     }

@@ -1,7 +1,9 @@
-//! The members of all groups, on the node that coordinates them: each sits on some node, and calls from there.
+//! The coordinator's sessions for group members, which may run on any node or cluster client and send heartbeats by
+//! RPC.
 //!
-//! Members are stored under their seat numbers, so the next coordinator can resume them. A member asks for that with a
-//! call in which it has heard nothing. Releases that store no members never send such a call once they own partitions.
+//! Members are persisted under their session IDs, so the next coordinator can resume them. A member requests that with
+//! a heartbeat that acknowledges no response (`heard` is 0). Releases that do not persist members never send such a
+//! heartbeat once they own partitions.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -21,24 +23,24 @@ use crate::cluster::raft::runtime::blocking;
 use crate::common::error::Result;
 use crate::platform::sync::plain::Mutex;
 
-/// The seats that are taken at this node.
+/// The member sessions that this node holds as the group coordinator.
 #[derive(Debug, Default)]
 pub(crate) struct Seats {
-    /// By the numbers that the members have drawn.
+    /// The sessions, keyed by the IDs that the members generated.
     taken: Mutex<BTreeMap<u64, Taken>>,
-    /// The last number that was drawn for a consumer of this process.
+    /// The last session ID generated for a consumer of this process.
     last_drawn: OnceLock<Mutex<u64>>,
 }
 
 #[derive(Debug)]
 struct Taken {
-    /// `None` while it is being made a member.
+    /// The member's session. `None` while the join is in progress.
     seat: Option<Arc<Seat>>,
     called: Instant,
 }
 
 impl Seats {
-    /// Returns a new seat number for a consumer of this process.
+    /// Returns a new session ID for a consumer of this process.
     pub(crate) fn draw(&self, node: &str, random: impl FnOnce() -> u64) -> u64 {
         let first = || u64::from(crc32fast::hash(node.as_bytes())) << NODE_SHIFT | random() >> (64 - NODE_SHIFT);
         let mut last = self.last_drawn.get_or_init(|| Mutex::new(first())).lock();
@@ -47,10 +49,11 @@ impl Seats {
         *last
     }
 
-    /// Makes somebody a member; who asks again, since an answer was lost, is one already. Gives the member's id.
+    /// Opens session `number`, joins it to `group` and returns the member ID. A retry after a lost response returns the
+    /// existing member.
     ///
     /// # Errors
-    /// As [`Groups::admit`] and [`Groups::reserve`].
+    /// As [`GroupCoordinator::admit`] and [`GroupCoordinator::reserve`].
     pub(crate) fn sit(
         &self,
         groups: &Arc<Groups>,
@@ -64,7 +67,7 @@ impl Seats {
             Entry::Occupied(taken) => {
                 return taken.get().seat.as_ref().map(|seat| seat.id().0).ok_or(Refused::NotCoordinator);
             }
-            // Whoever asks again while this lasts is to wait.
+            // The placeholder makes a concurrent retry fail with a retriable error until the join has finished.
             Entry::Vacant(free) => _ = free.insert(Taken { seat: None, called: Instant::now() }),
         }
         let reader = groups.offsets().and_then(|_| match arrival {
@@ -91,12 +94,12 @@ impl Seats {
         }
     }
 
-    /// Returns whether a member has this seat in the current term.
+    /// Returns whether session `number` exists in the current term.
     pub(crate) fn is_taken(&self, number: u64) -> bool {
         self.taken.lock().get(&number).is_some_and(|taken| !taken.is_stale())
     }
 
-    /// Gives a restored member its seat back. Blocks until the stored members are loaded.
+    /// Resumes the session of a restored member. Blocks until the stored members are loaded.
     ///
     /// # Errors
     /// [`Refused::Evicted`] if the member has to join again; [`Refused::NotCoordinator`] if it is to retry.
@@ -110,7 +113,7 @@ impl Seats {
         let Entry::Vacant(free) = taken.entry(number) else { return Ok(()) };
         let evicted = || Refused::Evicted { reason: MOVED.into(), may_rejoin: true };
         let member = groups.take_restored_seats(|restored| restored == number).pop().ok_or_else(evicted)?;
-        // The last coordinator may have committed this atomic batch, and it must not be written twice.
+        // The previous coordinator may have committed this atomic batch, which must not be written twice (ATOMIC-4).
         if call.errands.iter().any(|errand| matches!(errand, Errand::CommitWith(..))) {
             drop(taken);
             dismiss(&member);
@@ -121,10 +124,10 @@ impl Seats {
         Ok(())
     }
 
-    /// Hears what a member says, and tells it what there is, or will be within so many milliseconds.
+    /// Handles a member's heartbeat. If there is nothing new to report, waits up to `hold_ms` for an update first.
     ///
     /// # Errors
-    /// Why it is a member no more.
+    /// The reason why the sender is no longer a member.
     pub(crate) async fn answer(&self, number: u64, call: &Call, hold_ms: u32) -> Result<Answer, Refused> {
         let seat = self.find(number).ok_or(Refused::NotCoordinator)?;
         let answering = async {
@@ -132,7 +135,7 @@ impl Seats {
             seat.until_committed().await?;
             let (mut answer, is_news) = seat.answer(call)?;
             if !is_news {
-                // Where there is none, it is told that.
+                // On timeout the member gets a response without changes.
                 let _ = timeout(Duration::from_millis(hold_ms.into()), seat.until_news()).await;
                 answer = seat.answer(call)?.0;
             }
@@ -141,7 +144,8 @@ impl Seats {
             }
             Ok(answer)
         };
-        // The end of a term evicts every member here, but the next coordinator has them.
+        // The end of a term evicts every member here, but the next coordinator restores them, so the member should
+        // retry.
         answering.await.map_err(|refused| if seat.is_stale() { Refused::NotCoordinator } else { refused })
     }
 
@@ -152,7 +156,8 @@ impl Seats {
         taken.seat.clone()
     }
 
-    /// A member leaves, also one that was restored and never resumed. Blocks until the stored members are loaded.
+    /// Closes a session and removes its member, even a restored member that never resumed. Blocks until the stored
+    /// members are loaded.
     pub(crate) fn rise(&self, groups: &Groups, number: u64) {
         let is_restored = !self.is_taken(number);
         self.vacate(|seat, _| seat == number);
@@ -161,7 +166,7 @@ impl Seats {
         }
     }
 
-    /// Has those leave that do not call any more, and those evicted that do not poll.
+    /// Expires sessions that have stopped sending heartbeats, and evicts members that have stopped polling.
     pub(crate) fn look_after(&self) {
         self.vacate(|_, taken| taken.seat.is_some() && taken.called.elapsed() >= SEAT_TIMEOUT);
         let there: Vec<_> = self.taken.lock().values().filter_map(|taken| taken.seat.clone()).collect();
@@ -172,10 +177,10 @@ impl Seats {
         self.vacate(|_, taken| taken.is_stale());
     }
 
-    /// Has the matching members leave, and stores that.
+    /// Closes the matching sessions, and persists that their members have left.
     fn vacate(&self, is_gone: impl Fn(u64, &Taken) -> bool) {
         let gone: Vec<_> = self.taken.lock().extract_if(.., |seat, taken| is_gone(*seat, taken)).collect();
-        // Others are told: not under the lock. A call that is being held may keep the seat alive a little longer.
+        // Leaving notifies other members, so do it outside the lock. A held heartbeat may keep a session alive briefly.
         gone.into_iter().filter_map(|(_, taken)| taken.seat).for_each(|seat| seat.leave());
     }
 }

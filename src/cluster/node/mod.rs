@@ -1,4 +1,10 @@
-//! One node: who it is, its replicas of the shards, and what it asks of others.
+//! The state of one cluster node: its identity, its Raft replicas, and its RPCs to other nodes.
+//!
+//! - `identity`, `files` and `start_reserve`: the files in the node's `cluster/` directory.
+//! - `shard` and `shard_info`: per-shard state, and each shard's leader and replicas.
+//! - `propose`, `raft_network` and `leader_transfer`: committing commands, Raft RPCs and leadership transfer.
+//! - `member_sessions`, `producer_ids` and `access_cache`: group sessions, named producers, and ACLs, quotas and users.
+//! - `unsafe_recovery`: forcing a new cluster from one surviving node.
 
 pub(crate) mod identity;
 pub(crate) mod files;
@@ -54,11 +60,11 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
-/// How long after its last word nobody stands against a leader, or votes for who does.
+/// The leader lease: for this long after a leader's last message, a follower neither campaigns nor grants a vote.
 pub(crate) const LEASE: Duration = Duration::from_secs(1);
-/// How long another node has to say how it is.
+/// The timeout of status RPCs to other nodes, and of stopping a replica.
 pub(crate) const PATIENCE: Duration = Duration::from_millis(500);
-/// So many threads wait for decisions on behalf of others.
+/// The maximum number of threads that block on a Raft commit on behalf of remote callers.
 const WAITERS: usize = 64;
 
 /// A node of a cluster.
@@ -67,41 +73,43 @@ pub(crate) struct Node {
     settings: Cluster,
     peers: Peers,
     routes: Arc<Routes>,
-    /// Held for as long as fetched records are to take, by one shard after the other.
+    /// Held during each catch-up throttle delay, so that all shards share one rate limit.
     throttle: tokio::sync::Mutex<()>,
     waiters: tokio::sync::Semaphore,
     proposals: Arc<Proposals>,
-    /// Who this node is. Guards only itself.
+    /// The node's identity, or `None` before it has bootstrapped or joined. The lock guards only this field.
     identity: Mutex<Option<Identity>>,
-    /// Held while a change of that is written: heartbeats ask who it is, and wait for no disk.
+    /// Serializes writes of the identity file. It is a separate lock so that heartbeats, which read `identity`, never
+    /// wait for the disk.
     noting: Mutex<()>,
     taken_up: OnceLock<TakenUp>,
     rafts: OnceLock<Box<[Raft]>>,
-    /// Where Kafka's clients reach it, once they do. Guards only itself.
+    /// The host and port advertised to Kafka clients, once a listener is open. The lock guards only this field.
     clients: Mutex<Option<(String, u16)>>,
     groups: Arc<Groups>,
     rules: Rules,
-    /// For those who look after its groups from other nodes.
+    /// A broker handle for serving group admin requests from other nodes.
     broker: Broker,
-    /// Where this node coordinates the groups, their members.
+    /// The sessions of group members, used while this node is the coordinator.
     seats: Seats,
-    /// News of its shards: who leads them, and how far their logs are.
+    /// Notified when a shard's leader or log position changes.
     shifts: Notify,
-    /// Why it takes part no more. Guards only itself.
+    /// The error that stopped this node's participation in the cluster. The lock guards only this field.
     failure: Mutex<Option<Error>>,
-    /// News of that.
+    /// Notified when `failure` is set.
     failed: Notify,
-    /// Why it finds no place, if others have said so. Guards only itself.
+    /// The reason why this node's attempt to bootstrap or join was rejected. The lock guards only this field.
     refusal: Mutex<Option<String>>,
-    /// Where a member is that has looked for another node of this name here. Guards only itself.
+    /// The address of a member that contacted this node expecting an earlier node of the same name. The lock guards
+    /// only this field.
     missed_by: Mutex<Option<String>>,
 }
 
-/// What a node has of its shards from the moment on at which it has a place.
+/// A node's Raft log and per-shard state, opened once the node has an identity.
 #[derive(Debug)]
 pub(crate) struct TakenUp {
     pub(crate) wal: Arc<Wal>,
-    /// By their numbers.
+    /// The per-shard state, indexed by shard ID.
     pub(crate) shards: Box<[Shard]>,
 }
 
@@ -112,20 +120,20 @@ impl fmt::Debug for Node {
 }
 
 impl Node {
-    /// A replica, if it is this node's that is meant.
+    /// Returns the addressed Raft replica, or `None` if it belongs to another node ID or is not running.
     pub(crate) fn replica(&self, Replica { shard, node }: Replica) -> Option<&Raft> {
         self.rafts().get(shard as usize).filter(|_| self.is(node))
     }
 
-    /// A node that runs nothing yet. One that has a place has its shards' records from now on.
+    /// Creates a node without starting any task. If the directory has an identity file, also opens the node's shards.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] for a directory whose topics would have to be shared first; those of reading what the
-    /// node was.
+    /// [`Error::InvalidConfig`] if the directory has topics but belongs to no cluster, and any error from reading the
+    /// node's files.
     pub(crate) fn open(broker: &Broker, settings: Cluster, peers: Peers) -> Result<Arc<Self>> {
         let registry = broker.registry();
         let home = registry.home();
-        // Until it knows the members there is nobody else to ask.
+        // Until the members are known, the node can only route to itself.
         let seeds = vec![settings.address.clone()];
         let routes = Routes::new(peers.clone(), seeds, settings.patience, READ_AHEAD_DEFAULT as usize);
         let proposals = Arc::new(Proposals::new(Arc::clone(&routes)));
@@ -137,7 +145,8 @@ impl Node {
             return Err(Error::InvalidConfig {
                 setting: "data_dir",
                 value: home.dir.display().to_string(),
-                limit: "a node that joins or founds a cluster begins without topics; this directory has some".into(),
+                limit: "the directory has topics, but a new node must start without topics; use an empty directory"
+                    .into(),
             });
         }
         broker.cluster_hooks().set_replication(Arc::clone(&proposals) as _);
@@ -177,14 +186,14 @@ impl Node {
         Ok(node)
     }
 
-    /// Opens what there is of the shards, once it is known who the node is.
+    /// Opens the Raft log and the shard state machines, and persists a new incarnation. Does nothing if they are open.
     pub(crate) fn take_up(&self, mut identity: Identity) -> Result<()> {
         if self.taken_up.get().is_some() {
             return Ok(());
         }
         let home = self.registry.home();
         blocking(|| {
-            // Who has started before has voted, perhaps: a log that is missing then is missed.
+            // A node that has started before may have voted, so a missing Raft log is an error after the first start.
             let wal = Arc::new(Wal::open(home, identity.incarnation == 0, self.settings.log_segment_bytes)?);
             for shard in 0..identity.shards {
                 check_checkpoint(&*home.fs, &home.dir, shard, wal.extent(shard).purged)?;
@@ -206,28 +215,28 @@ impl Node {
             self.peers.set_hello(Hello { cluster: identity.cluster, node: identity.node });
             let shards = ledgers.into_iter().map(Shard::new).collect();
             let is_first = self.taken_up.set(TakenUp { wal, shards }).is_ok();
-            assert!(is_first, "a node was taken up twice");
+            assert!(is_first, "the node's shards were opened twice");
             *self.identity.lock() = Some(identity);
             Ok(())
         })
     }
 
-    /// Starts the replicas.
+    /// Starts the Raft replica of every shard.
     pub(crate) async fn start(&self, identity: &Identity) -> Result<()> {
         let TakenUp { wal, shards } = self.taken_up();
         let config = openraft::Config {
             cluster_name: format!("{:032x}", identity.cluster),
             heartbeat_interval: 250,
-            // Who hears nothing waits for the longer of the two, and then for something between them.
+            // A follower campaigns after the maximum timeout (the lease) plus a random time between the two values.
             election_timeout_min: 500,
             election_timeout_max: LEASE.as_millis() as u64,
-            // By bytes: see `keep_log_short`.
+            // Snapshots are also triggered by log size: see `keep_log_short`.
             snapshot_policy: SnapshotPolicy::LogsSinceLast(10_000),
             max_in_snapshot_log_to_keep: 200,
             enable_elect: identity.founders.is_empty(), // N-4
             ..openraft::Config::default()
         };
-        let config = Arc::new(config.validate().expect("these numbers fit together"));
+        let config = Arc::new(config.validate().expect("the Raft configuration is valid"));
         let mut rafts = Vec::new();
         for (shard, Shard { ledger, answered_at, .. }) in (0..).zip(shards) {
             if !identity.founders.is_empty() && wal.extent(shard).last.is_none() {
@@ -256,14 +265,14 @@ impl Node {
     }
 
     pub(crate) fn taken_up(&self) -> &TakenUp {
-        self.taken_up.get().expect("it is taken up before it runs")
+        self.taken_up.get().expect("the shards are opened before the node runs")
     }
 
     pub(crate) fn shard(&self, shard: ShardId) -> &Shard {
         &self.taken_up().shards[shard as usize]
     }
 
-    /// What the first shard says of the members.
+    /// Returns the metadata shard's state, which includes the member list. `None` until the shards are open.
     pub(crate) fn ledger(&self) -> Option<&Arc<Ledger>> {
         self.taken_up.get().map(|taken_up| &taken_up.shards[0].ledger)
     }
@@ -272,7 +281,7 @@ impl Node {
         self.rafts.get().map_or(&[], |rafts| rafts)
     }
 
-    /// None until the replicas run.
+    /// Returns the IDs of all shards. The range is empty until the replicas have started.
     pub(crate) fn shard_ids(&self) -> Range<ShardId> {
         0..self.rafts().len() as ShardId
     }
@@ -309,25 +318,25 @@ impl Node {
         &self.settings
     }
 
-    /// Where Kafka's clients reach it, once they do.
+    /// Returns the host and port advertised to Kafka clients, if a listener is open.
     pub(crate) fn clients(&self) -> Option<(String, u16)> {
         self.clients.lock().clone()
     }
 
-    /// Has Kafka's clients be told that they reach it there.
+    /// Sets the host and port advertised to Kafka clients.
     pub(crate) fn set_clients(&self, address: (String, u16)) {
         *self.clients.lock() = Some(address);
     }
 
-    /// Nothing runs any more: notes that its log was closed in order.
+    /// Marks the Raft log as cleanly closed. Call this only after all tasks have stopped.
     pub(crate) fn close(&self) {
         if let Some(TakenUp { wal, .. }) = self.taken_up.get() {
-            // Where this fails, the next start reads some more of it.
+            // If this fails, the next start only has to scan more of the log.
             let _ = wal.close();
         }
     }
 
-    /// It takes part no more. Whoever waits for a decision is told, and others lead.
+    /// Stops this node's participation in the cluster: fails pending proposals with `error` and stops the replicas.
     pub(crate) async fn fail(&self, error: Error) {
         self.proposals.end(&error);
         self.failure.lock().get_or_insert(error);
@@ -335,15 +344,15 @@ impl Node {
         self.end_replicas().await;
     }
 
-    /// Ends its replicas: nobody looks after them any more, and they would lead on and answer nothing.
+    /// Stops the Raft replicas, which would otherwise keep their leadership without serving requests.
     pub(crate) async fn end_replicas(&self) {
         for raft in self.rafts() {
-            // One that waits for its disk does not end, and does neither.
+            // A replica that is blocked on its disk cannot stop, but it does not act as a leader either.
             let _ = timeout(PATIENCE, raft.shutdown()).await;
         }
     }
 
-    /// Why one of its replicas has ended, though nobody had it end.
+    /// Returns an error if a Raft replica, the Raft log or a partition has failed. A requested shutdown does not count.
     pub(crate) fn ended(&self) -> Option<Error> {
         let failure = |raft: &Raft| match raft.metrics().borrow().running_state.clone() {
             Ok(()) | Err(Fatal::Stopped) => None,
@@ -365,27 +374,27 @@ impl Node {
         })
     }
 
-    /// Why it takes part no more, if so.
+    /// Returns the error that stopped this node's participation in the cluster, if any.
     pub(crate) fn failure(&self) -> Option<Error> {
         self.failure.lock().clone()
     }
 
-    /// Why it finds no place, if others have said so.
+    /// Returns the reason why this node's last attempt to bootstrap or join was rejected, if any.
     pub(crate) fn refusal(&self) -> Option<String> {
         self.refusal.lock().clone()
     }
 
-    /// Notes that, or that there is no reason any more.
+    /// Records or clears the reason why this node cannot bootstrap or join.
     pub(crate) fn set_refusal(&self, reason: Option<String>) {
         *self.refusal.lock() = reason;
     }
 
-    /// Waits as a thread until it takes part no more; why.
+    /// Blocks until the node fails or is removed, and returns the error. Returns `None` at the deadline.
     pub(crate) fn wait_failed(&self, deadline: Deadline) -> Option<Error> {
         self.failed.wait(deadline, || self.failure())
     }
 
-    /// Whether something waits for space on its disk.
+    /// Returns whether the Raft log or a state machine is waiting for free disk space.
     pub(crate) fn is_short_of_space(&self) -> bool {
         let is_short = |taken_up: &TakenUp| {
             taken_up.wal.space().is_short() || taken_up.shards.iter().any(|shard| shard.ledger.space().is_short())
@@ -393,36 +402,37 @@ impl Node {
         self.taken_up.get().is_some_and(is_short)
     }
 
-    /// Whether it can lead: it is there to stay, and its disk has room.
+    /// Returns whether this node can be a leader: it has not failed, is not leaving, and has free disk space.
     pub(crate) fn is_fit(&self) -> bool {
         self.failure().is_none() && !self.is_short_of_space() && !self.is_leaving()
     }
 
-    /// Whether it is to give up its shards, and then to go.
+    /// Returns whether this node is being removed from the cluster.
     pub(crate) fn is_leaving(&self) -> bool {
         let members = self.members();
         members.into_iter().any(|(id, member)| self.is(id) && member.is_leaving)
     }
 
-    /// The members, as far as this node knows.
+    /// Returns the cluster's members, as last applied on this node.
     pub(crate) fn members(&self) -> BTreeMap<NodeId, Member> {
         self.ledger().map(|ledger| ledger.members().all).unwrap_or_default()
     }
 
-    /// Whether that is this node.
+    /// Returns whether `id` is this node's ID.
     pub(crate) fn is(&self, id: NodeId) -> bool {
         self.identity.lock().as_ref().is_some_and(|identity| identity.node == id)
     }
 
-    // ── Who it is ──
+    // ── Identity ──
 
-    /// Where others may be found, but for this node itself.
+    /// Returns the addresses to contact for joining, excluding this node's own.
     pub(crate) fn seeds(&self) -> Vec<String> {
         let seeds = self.settings.seeds.iter().cloned().chain(self.missed_by.lock().clone());
         seeds.filter(|seed| *seed != self.settings.address).collect()
     }
 
-    /// A member has looked for who this node was before it lost its disk. One that founds alone may have no other seed.
+    /// Records that the member at `address` expects an earlier node of this name, whose disk was lost. A node
+    /// configured to bootstrap alone may have no other seed through which to rejoin.
     pub(crate) fn note_missed_by(&self, address: String) {
         if self.settings.expect == 1 {
             *self.missed_by.lock() = Some(address);
@@ -433,22 +443,22 @@ impl Node {
         self.missed_by.lock().is_some()
     }
 
-    /// A number that nobody has drawn before.
+    /// Returns a random 128-bit ID.
     pub(crate) fn draw(&self) -> u128 {
         draw(self.registry.home())
     }
 
-    /// Its place, once it has one.
+    /// Returns the node's identity, or `None` before it has bootstrapped or joined a cluster.
     pub(crate) fn accepted(&self) -> Option<Identity> {
         self.identity.lock().clone()
     }
 
-    /// Whether it has begun to go on alone, and is not through with that.
+    /// Returns whether an unsafe recovery has started and not yet finished.
     pub(crate) fn is_recovering(&self) -> bool {
         self.identity.lock().as_ref().is_some_and(|identity| identity.is_alone)
     }
 
-    /// Takes a place, unless it has one: then that is what counts (N-1).
+    /// Persists and adopts `identity`, unless the node already has one (NODE-1). Returns the identity in effect.
     pub(crate) fn accept(&self, identity: Identity) -> Result<Identity> {
         let mut accepted = self.identity.lock();
         if let Some(accepted) = &*accepted {
@@ -460,11 +470,11 @@ impl Node {
         Ok(identity)
     }
 
-    /// Notes something else about who it is, durably. For space it waits.
+    /// Applies `change` to the node's identity and persists it. If the disk is full, waits for free space.
     pub(crate) async fn note(&self, change: impl Fn(&mut Identity)) -> Result<()> {
         let note = || {
             let _noting = self.noting.lock();
-            let before = self.accepted().expect("it was taken up");
+            let before = self.accepted().expect("a node with open shards has an identity");
             let mut identity = before.clone();
             change(&mut identity);
             if identity != before {
@@ -479,35 +489,35 @@ impl Node {
     pub(crate) fn greeting(&self) -> Greeting {
         let Cluster { name, address, expect, .. } = self.settings.clone();
         let identity = self.accepted();
-        // While it is being founded a cluster lets nobody in.
+        // Report no cluster ID until bootstrap is complete, so that no node tries to join.
         let is_founded = || self.ledger().is_some_and(|ledger| ledger.members().last_id > 0);
         let cluster = identity.as_ref().filter(|_| is_founded()).map(|identity| identity.cluster);
         let node = identity.map_or(0, |identity| identity.node);
         Greeting { name, address, expect, cluster, node, is_fit: self.is_fit(), has_voted: self.has_voted() }
     }
 
-    /// Whether it has given a vote, or has heard of somebody who was elected.
+    /// Returns whether this node has cast a vote or learned of an elected leader in any shard.
     pub(crate) fn has_voted(&self) -> bool {
         self.taken_up.get().is_some_and(|taken_up| taken_up.wal.has_voted())
     }
 
-    // ── What it asks ──
+    // ── RPCs to other nodes ──
 
-    /// How another member is; `None` if it does not answer.
+    /// Fetches the status of member `id`. Returns `None` if that member does not respond.
     pub(crate) async fn hail(&self, id: NodeId) -> Option<Greeting> {
         let address = self.address_of(0, id)?;
         let greeting: Greeting = self.ask(&address, Lane::Control, &Request::Hail(self.greeting()), PATIENCE).await?;
         (greeting.node == id).then_some(greeting)
     }
 
-    /// Does what waits for a decision as a thread. Not for all who ask at once: the runtime has only so many threads, and
-    /// needs one to bring the decision.
+    /// Runs `work`, which blocks on a Raft commit. Concurrency is limited, because the runtime has a bounded number of
+    /// threads and needs a free one to complete the commit.
     pub(crate) async fn waiting<R>(&self, work: impl FnOnce() -> R) -> R {
         let _turn = self.waiters.acquire().await;
         blocking(work)
     }
 
-    /// Waits as long as catching up with so many bytes is to take.
+    /// Sleeps for the time that fetching `bytes` takes at the configured catch-up rate.
     pub(crate) async fn throttle(&self, bytes: usize) {
         if let Some(rate) = self.settings.catch_up_rate {
             let _turn = self.throttle.lock().await;
@@ -515,7 +525,7 @@ impl Node {
         }
     }
 
-    /// Whether the others say that this node was a member, and is none any more.
+    /// Asks the other members whether this node has been removed from the cluster.
     pub(crate) async fn has_left(&self) -> bool {
         let here = self.accepted().map_or(0, |identity| identity.node);
         let members = self.members();
@@ -529,7 +539,7 @@ impl Node {
         false
     }
 
-    /// Asks another node; `None` if it has no answer.
+    /// Sends a request to another node and decodes the response. Returns `None` on any failure.
     pub(crate) async fn ask<T: DeserializeOwned>(
         &self,
         address: &str,
@@ -548,12 +558,12 @@ impl Node {
         })
     }
 
-    /// News of whatever changes in a shard.
+    /// Returns the notification that fires when the Raft state of any shard changes.
     pub(crate) fn shifts(&self) -> &Notify {
         &self.shifts
     }
 
-    /// Waits until `ready` has an answer to how a shard is here.
+    /// Waits until `ready` returns `Some` for the Raft metrics of the local replica of `shard`.
     pub(crate) async fn until<R>(
         &self,
         shard: ShardId,
@@ -564,7 +574,7 @@ impl Node {
     }
 }
 
-/// With what the founders' logs begin (N-4): they decide.
+/// Returns the first Raft log entry of a new cluster, which makes the initial members the voters (NODE-4).
 fn first_entry(founders: &[(String, String)]) -> Entry {
     let nodes: BTreeMap<NodeId, BasicNode> =
         (1..).zip(founders).map(|(id, (_, address))| (id, BasicNode::new(address))).collect();
@@ -572,7 +582,7 @@ fn first_entry(founders: &[(String, String)]) -> Entry {
     Entry { log_id: LogId::default(), payload: EntryPayload::Membership(membership) }
 }
 
-/// A number that nobody has drawn before.
+/// Returns a random 128-bit ID.
 fn draw(Home { fs, .. }: &Home) -> u128 {
     (u128::from(fs.random()) << 64) | u128::from(fs.random())
 }

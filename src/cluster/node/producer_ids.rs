@@ -1,5 +1,5 @@
-//! The named producers of a cluster: one table for all nodes, kept in a [journal](crate::broker::state_store::changelog) that each claims when it
-//! has something to change there.
+//! The cluster-wide table of named producers. It is stored in a [changelog](crate::broker::state_store::changelog), on
+//! which a node acquires the writer fence when it needs to change the table.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -11,16 +11,16 @@ use crate::common::error::{Error, Result};
 use crate::common::types::TopicId;
 use crate::platform::sync::plain::Mutex;
 
-/// The internal topic: its values are the lines of F-19.
+/// The internal topic that stores the table. Its record values are lines in the format of F-19.
 const TOPIC: &str = "__producers";
-/// Of the value that says what the next id is; the value of a name has its topic and name as its key.
+/// The key of the record that holds the next producer ID. A named producer's record is keyed by topic ID and name.
 const NEXT: &str = "next";
 
-/// The table, as this node knows it.
+/// This node's access to the cluster-wide table of named producers.
 #[derive(Debug)]
 pub(crate) struct Producers {
     registry: Arc<Registry>,
-    /// `None` until it is wanted, and once another node has changed it. Held while a change is decided.
+    /// The cached table. `None` before first use and after another node has changed it. Locked while a change commits.
     kept: Mutex<Option<Kept>>,
 }
 
@@ -43,9 +43,9 @@ impl Producers {
                 Some(next) => next.parse().ok().map(|next| table.next = next),
                 None => parse_producer(line).map(|(name, identity)| _ = table.names.insert(name, identity)),
             });
-            read.ok_or(Strange::Malformed("it does not name a producer"))
+            read.ok_or(Strange::Malformed("it is not a valid producer ID record"))
         })?;
-        // Topics that are gone have taken their names with them.
+        // Drop the names that belong to deleted topics.
         let topics = self.registry.ids();
         table.names.retain(|(topic, _), _| topics.contains(topic));
         Ok(Kept { journal, table })
@@ -64,7 +64,8 @@ impl Keeper for Producers {
             change(&mut after)?;
             let news = after.names.iter().filter(|(name, identity)| table.names.get(*name) != Some(*identity));
             let news = news.map(|((topic, name), identity)| (*topic, name.as_str(), identity));
-            // The next id also where it is the same: that this is noted shows that nobody else has changed anything.
+            // Write the next ID even if it is unchanged: a successful write proves that no other node changed the
+            // table.
             let changes = notes(after.next, news);
             match journal.append(changes).and_then(|end| journal.sync_to(end)) {
                 Ok(()) => {
@@ -72,7 +73,7 @@ impl Keeper for Producers {
                     if journal.is_mostly_old(table.names.len() + 1) {
                         let all =
                             || table.names.iter().map(|((topic, name), identity)| (*topic, name.as_str(), identity));
-                        // A failure is met again later, and harms nothing until then.
+                        // A failed rewrite is harmless, and is retried after a later change.
                         let _ = journal
                             .rewrite(|| journal.append(notes(table.next, all())).map(|_| ControlFlow::Break(())));
                     }

@@ -1,4 +1,4 @@
-//! The way of a command to the leader of its shard, and of the decision back.
+//! Sends a command to the leader of its shard and waits for the commit.
 
 use std::time::Duration;
 
@@ -14,19 +14,20 @@ use crate::cluster::rpc::Lane;
 use crate::common::error::Result;
 use crate::net::task::unless;
 
-/// How long to wait where nobody leads.
+/// The retry delay while a shard has no leader.
 const PAUSE: Duration = Duration::from_millis(20);
 
 impl Node {
-    /// Has something decided, and waits for it as a task.
+    /// Proposes `item` to a shard and waits asynchronously for its result.
     ///
     /// # Errors
-    /// Why it was refused, or that no majority has decided in time.
+    /// The reason why the item was rejected, or a timeout if no quorum committed it in time.
     pub(crate) async fn decide(&self, shard: ShardId, item: Item) -> Result<u64> {
         self.proposals().ask(shard, item).wait().await
     }
 
-    /// Has a shard's leader decide on a command, whoever that is by then; with the entry's id.
+    /// Sends `command` to the shard's current leader, retrying until the deadline `late`. Returns the log ID of the
+    /// committed entry and its results.
     pub(crate) async fn have_decided(
         &self,
         shard: ShardId,
@@ -37,7 +38,7 @@ impl Node {
             let proposed = match self.leader_of(shard) {
                 None => None,
                 Some(leader) => {
-                    // One that is gone, or cut off, may never say so.
+                    // A crashed or partitioned leader may never respond, so stop waiting when the leader changes.
                     let is_other = |other: NodeId| (other != leader).then_some(());
                     let overtaken = self.shifts().until(|| self.leader_of(shard).and_then(is_other));
                     let proposing = unless(overtaken, self.propose_to(leader, shard, command.clone()));
@@ -63,7 +64,8 @@ impl Node {
         self.ask(&self.address_of(shard, leader)?, Lane::Bulk, &Request::Propose(shard, command), patience).await
     }
 
-    /// Tells the replica here that an entry is committed, as its leader will a little later: who has sent waits for it.
+    /// Notifies the local follower that `entry` is committed, ahead of the leader's own notification, so that the
+    /// proposer sees its write sooner.
     async fn learn_committed(&self, shard: ShardId, entry: LogId) {
         let (wal, vote) = (&self.taken_up().wal, Vote::new_committed(entry.leader_id.term, entry.leader_id.node_id));
         let follows = !self.is(vote.leader_id.node_id) && wal.vote(shard) == Some(vote);
@@ -78,15 +80,15 @@ impl Node {
             };
             let learning = async {
                 let _ = self.rafts()[shard as usize].append_entries(news).await;
-                // Senders that were woken before would fall asleep once more.
+                // Wait for the apply here. A sender that was woken earlier would only block again.
                 applied.until(entry.index).await;
             };
-            // A replica that waits for its disk holds up no answer.
+            // The timeout keeps a replica that is blocked on its disk from delaying the response.
             let _ = timeout(PAUSE, learning).await;
         }
     }
 
-    /// Has this node decide, if it leads.
+    /// Appends `command` to the shard's Raft log and waits until it is applied. Fails if this node is not the leader.
     pub(crate) async fn propose_here(&self, shard: ShardId, command: Command) -> Proposed {
         let raft = self.rafts().get(shard as usize).ok_or(Fault::NotReady)?;
         let patience = try_with(command.weight());
@@ -104,7 +106,8 @@ impl Node {
         }
     }
 
-    /// Waits until this node has done everything that the first shard had decided when it was asked. Whether it has.
+    /// Waits until this node has applied everything that the metadata shard had committed at the time of the call (a
+    /// Raft read index). Returns `false` on failure or timeout.
     pub(crate) async fn keep_up(&self) -> bool {
         let Some(leader) = self.rafts()[0].metrics().borrow().current_leader else { return false };
         let last = match self.is(leader) {
@@ -122,7 +125,7 @@ impl Node {
         timeout(TRY, self.shard(0).ledger.applied().until(last)).await.is_ok() && self.is_complete(0)
     }
 
-    /// The last that a shard has decided, if this node leads it: most nodes are asked whether it still does.
+    /// Returns the shard's Raft read index, after confirming with a quorum that this node is still the leader.
     pub(crate) async fn last_decided(&self, shard: ShardId) -> Result<u64, Fault> {
         let raft = self.rafts().get(shard as usize).ok_or(Fault::NotReady)?;
         match timeout(TRY, raft.get_read_log_id()).await {

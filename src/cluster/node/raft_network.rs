@@ -1,4 +1,4 @@
-//! How the replicas of a shard reach each other: openraft's requests over the nodes' connections.
+//! openraft's network interface, implemented on the node-to-node RPC connections.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -24,50 +24,50 @@ use crate::cluster::rpc::{Lane, Peers};
 use crate::net::task::first;
 use crate::platform::sync::plain::Mutex;
 
-/// How long to leave a replica alone that could not be reached.
+/// The backoff after a failed RPC to a replica.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long the news of a commit waits for the next entries, to go with them.
+/// How long a commit notification is delayed, so that it can be sent with the next entries.
 const NEWS_LINGER: Duration = Duration::from_millis(1);
-/// How long a replica's answer stands for the next one.
+/// How long after a follower's acknowledgement a commit-only request may be answered locally on its behalf.
 const ANSWER_AGE_MAX: Duration = Duration::from_millis(20);
-/// How long a replica may take to fetch what it misses.
+/// The time allowed for a replica to install a snapshot, including fetching the records that it lacks.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Makes the links of one shard.
+/// The factory for one shard's Raft connections, and the state that they share.
 #[derive(Debug)]
 pub(crate) struct Links {
     pub(crate) shard: ShardId,
     pub(crate) peers: Peers,
-    /// Where this node can be asked for records.
+    /// This node's address, from which a follower fetches records when it installs a snapshot.
     pub(crate) here: String,
-    /// The first shard's, which knows where everybody is now.
+    /// The metadata shard's state, which has the current address of every member.
     pub(crate) members: Arc<Ledger>,
     pub(crate) wal: Arc<Wal>,
     pub(crate) proposals: Arc<Proposals>,
     pub(crate) answered_at: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
 }
 
-/// One shard's way to one node.
+/// One shard's Raft connection to one other node.
 #[derive(Debug)]
 pub(crate) struct Link {
     links: Arc<Links>,
     target: NodeId,
-    /// Where it was when it joined.
+    /// The target's address when it joined. Used if the member list has no address for it.
     address: String,
-    /// The last entry that it has confirmed, and when.
+    /// The last entry that the target acknowledged, and the time of the acknowledgement.
     confirmed: Option<(LogId, Instant)>,
-    /// News of a commit that lingers.
+    /// The task that sends a delayed commit notification.
     news: JoinSet<()>,
     flight: Option<Flight>,
 }
 
-/// Entries on their way. The engine waits for a heartbeat's time, and then asks again: over a thin link, or to a slow disk,
-/// they would never arrive if they were sent anew.
+/// An AppendEntries request in flight. openraft times out after one heartbeat interval and retries. On a slow link or
+/// disk the entries would never arrive if each retry sent them again, so a retry waits for this request instead.
 #[derive(Debug)]
 struct Flight {
     behind: Option<LogId>,
     last: LogId,
-    /// One task: it comes to its end also where the engine asks no more.
+    /// The single task that sends the request. It keeps running after openraft stops waiting.
     answer: JoinSet<Result<AppendEntriesResponse<NodeId>, AskError>>,
 }
 
@@ -89,7 +89,7 @@ impl RaftNetworkFactory<Types> for Arc<Links> {
 }
 
 impl Links {
-    /// Sends entries, or none, once what the request calls committed is on this node's disk (S-2).
+    /// Sends an AppendEntries request, after the entries that it reports as committed are fsynced locally (STORE-2).
     async fn append(
         self: Arc<Self>,
         address: String,
@@ -118,10 +118,12 @@ impl Links {
     ) -> Result<T, NetworkError> {
         let answer = self.peers.call(address, lane, encode(request), timeout).await;
         let answer = answer.map_err(|error| NetworkError::new(&error)).and_then(|answer| {
-            decode(&answer).ok_or_else(|| AnyError::error("the answer is none of this release").into())
+            decode(&answer).ok_or_else(|| {
+                AnyError::error("cannot decode the response; the peer may run an incompatible release").into()
+            })
         });
         if answer.is_err() {
-            // openraft tries again at once, and a host on which nobody listens refuses as fast.
+            // Back off: openraft retries immediately, and a closed port refuses the connection just as fast.
             sleep(PAUSE).await;
         }
         answer
@@ -142,26 +144,26 @@ impl Link {
         Replica { shard: self.links.shard, node: self.target }
     }
 
-    /// Whether a request says nothing new but how much is committed. Never so where a leader makes sure that it still
-    /// leads: the engine makes new links for that.
+    /// Returns whether `request` only advances the commit index of a follower that responded recently. This is never
+    /// true for a leadership check, because openraft creates new connections for those.
     fn is_only_news(&self, request: &AppendEntriesRequest<Types>) -> bool {
         let is_fresh =
             |(last, at): (LogId, Instant)| Some(last) == request.prev_log_id && at.elapsed() < ANSWER_AGE_MAX;
         request.entries.is_empty() && self.confirmed.is_some_and(is_fresh)
     }
 
-    /// Sends news of a commit unless another request comes first. The engine would follow each entry with a request of its
-    /// own, and have the next entry wait for the answer.
+    /// Sends a commit notification after a short delay, unless another request supersedes it. Otherwise openraft would
+    /// follow each entry with a separate request, and the next entry would wait for its response.
     fn tell_later(&mut self, request: AppendEntriesRequest<Types>) {
         let telling = Arc::clone(&self.links).append(self.address(), self.replica(), request);
         self.news.spawn(async move {
             sleep(NEWS_LINGER).await;
-            // The next heartbeat says it again.
+            // A failure is harmless, because the next heartbeat carries the commit index too.
             let _ = telling.await;
         });
     }
 
-    /// Sends entries up to `last`, or waits on for the first of them if they are on their way.
+    /// Sends the entries up to `last`. If a prefix of them is already in flight, waits for that request instead.
     async fn send_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
@@ -170,7 +172,7 @@ impl Link {
         let behind = request.prev_log_id;
         let flight = match self.flight.take().filter(|flight| flight.behind == behind && flight.last <= last) {
             Some(flight) => {
-                // Or it would take its leader for gone.
+                // Send a heartbeat meanwhile, or the follower would time out and campaign.
                 self.tell_later(AppendEntriesRequest { entries: Vec::new(), ..request });
                 flight
             }
@@ -181,7 +183,7 @@ impl Link {
             }
         };
         let sent = flight.last;
-        let answer = self.flight.insert(flight).answer.join_next().await.expect("it has its task");
+        let answer = self.flight.insert(flight).answer.join_next().await.expect("an in-flight request has a task");
         self.flight = None;
         let response = answer.map_err(|error| NetworkError::new(&error))??;
         self.confirmed = response.is_success().then(|| (sent, Instant::now()));
@@ -235,7 +237,8 @@ impl RaftNetwork<Types> for Link {
                 let answer: Installed = self.links.ask(&self.address(), Lane::Bulk, &request, INSTALL_TIMEOUT).await?;
                 response = answer.map_err(|reason| NetworkError::from(AnyError::error(reason)))?;
             }
-            Ok(response.ok_or_else(|| NetworkError::from(AnyError::error("it waits for more of the checkpoint")))?)
+            Ok(response
+                .ok_or_else(|| NetworkError::from(AnyError::error("the follower expects more snapshot chunks")))?)
         };
         first(async { Err(cancel.await.into()) }, installing).await
     }

@@ -1,4 +1,4 @@
-//! What a node keeps for each shard, beside the engine's replica.
+//! The state that a node keeps for each shard, in addition to the openraft replica.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,17 +16,18 @@ use crate::platform::sync::plain::Mutex;
 #[derive(Debug)]
 pub(crate) struct Shard {
     pub(crate) ledger: Arc<Ledger>,
-    /// What is proposed here goes through, but while the leader hands over.
+    /// Read-locked by each proposal, and write-locked to block proposals during a leadership transfer.
     pub(crate) gate: RwLock<()>,
-    /// What others last said of it, while the replica here may not be told.
+    /// The shard info last reported by another node. Set while the local replica may receive no updates from the
+    /// leader.
     pub(crate) heard: Mutex<Option<Outline>>,
-    /// When a leader with a majority last spoke to the replica here.
+    /// The time of the last message from a leader that had a quorum.
     pub(crate) led_at: Mutex<Option<Instant>>,
-    /// When each of the others last answered it as their leader.
+    /// The time at which each follower last acknowledged this node as its leader.
     pub(crate) answered_at: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
-    /// As of the last [census](crate::cluster::tasks::isr_monitor).
+    /// The in-sync replicas at the last [ISR check](crate::cluster::tasks::isr_monitor).
     pub(crate) in_sync: Mutex<Vec<NodeId>>,
-    /// Of a leader's checkpoint.
+    /// The chunks received so far of a snapshot from the leader.
     pub(crate) shipment: Mutex<Shipment>,
 }
 

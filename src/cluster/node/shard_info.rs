@@ -1,4 +1,4 @@
-//! What a node knows of a shard: from its own replica, or from others where that is not told.
+//! A node's view of each shard's leader and replicas, taken from the local replica or else from other nodes.
 
 use openraft::ServerState;
 use tokio::time::Instant;
@@ -12,25 +12,25 @@ use crate::cluster::router::Known;
 use crate::cluster::rpc::Lane;
 
 impl Node {
-    /// Who leads a shard, as far as this node knows.
+    /// Returns the last known leader of a shard.
     pub(crate) fn leader_of(&self, shard: ShardId) -> Option<NodeId> {
         let raft = self.rafts().get(shard as usize)?;
         let heard = self.shard(shard).heard.lock().as_ref().map(|heard| heard.leader);
         heard.unwrap_or_else(|| raft.metrics().borrow().current_leader)
     }
 
-    /// A shard as this node knows it, from its replica or from others.
+    /// Returns the shard info last reported by another node if there is any, and otherwise that of the local replica.
     pub(crate) fn outline(&self, shard: ShardId) -> Outline {
         let heard = self.shard(shard).heard.lock().clone();
         heard.unwrap_or_else(|| self.own_outline(shard))
     }
 
-    /// The same of all shards, once they run.
+    /// Returns the info of every shard. The iterator is empty until the replicas have started.
     pub(crate) fn outlines(&self) -> impl Iterator<Item = Outline> {
         self.shard_ids().map(|shard| self.outline(shard))
     }
 
-    /// A shard as the replica here knows it, which is not told anything once it was taken out.
+    /// Returns the shard info of the local replica, which is stale once this node has been removed from the shard.
     pub(crate) fn own_outline(&self, shard: ShardId) -> Outline {
         let (is_complete, metrics) = (self.is_complete(shard), self.rafts()[shard as usize].metrics());
         let metrics = metrics.borrow();
@@ -49,17 +49,18 @@ impl Node {
         }
     }
 
-    /// Whether this node serves a shard's records, and lacks none of those that it has applied.
+    /// Returns whether this node serves a shard's records locally and has the records of every entry that it has
+    /// applied.
     pub(crate) fn is_complete(&self, shard: ShardId) -> bool {
         !self.proposals().line(shard).is_remote() && self.shard(shard).ledger.is_complete()
     }
 
-    /// Whether this node can serve reads and writes of every partition of a shard. Only then does it count as in sync.
+    /// Returns whether this node can serve reads and writes of every partition of a shard. Only then does it count as in sync.
     pub(crate) fn can_serve(&self, shard: ShardId) -> bool {
         self.is_complete(shard) && !self.is_short_of_space() && !self.has_unrepaired_segment(shard)
     }
 
-    /// Whether a partition of the shard has a corrupt segment here that could not be repaired in time.
+    /// Returns whether a partition of the shard has a corrupt segment here that could not be repaired in time.
     pub(crate) fn has_unrepaired_segment(&self, shard: ShardId) -> bool {
         let home = self.registry().home();
         home.workers.suspects.overdue().into_iter().any(|place| {
@@ -67,32 +68,33 @@ impl Node {
         })
     }
 
-    /// Goes by what others say of a shard, or by the replica here again.
+    /// Overrides the local replica's shard info with another node's report. `None` removes the override.
     pub(crate) fn set_heard(&self, shard: ShardId, outline: Option<Outline>) {
         *self.shard(shard).heard.lock() = outline;
         self.shifts().notify_all();
     }
 
-    /// Has readers of remote partitions know whom to ask.
+    /// Copies the current members and leaders to the router, which readers of remote partitions use.
     pub(crate) fn note_routes(&self) {
         let members = self.members().into_iter().map(|(id, member)| (id, member.address)).collect();
         let leaders = self.shard_ids().map(|shard| self.leader_of(shard)).collect();
         self.routes().note(Known { cluster: self.accepted().map_or(0, |identity| identity.cluster), members, leaders });
     }
 
-    /// How another member's replica of a shard is; `None` if it does not answer.
+    /// Fetches the shard info of another member's replica. Returns `None` if that member does not respond.
     pub(crate) async fn ask_outline(&self, shard: ShardId, node: NodeId) -> Option<Outline> {
         let request = Request::Outline(Replica { shard, node });
         self.ask(&self.address_of(shard, node)?, Lane::Control, &request, PATIENCE).await?
     }
 
-    /// A leader has just spoken to the replica here.
+    /// Records that the local replica has just received a message from a leader with a quorum.
     pub(crate) fn note_led(&self, shard: ShardId) {
         *self.shard(shard).led_at.lock() = Some(Instant::now());
     }
 
-    /// Whether this node hears of what a shard decides: the leader has spoken lately, or if that is itself, most others
-    /// have. To the engine a replica without a vote has its last leader for ever.
+    /// Returns whether this node is in contact with the shard's quorum: a follower must have heard from the leader
+    /// recently, and a leader from a majority of the voters. openraft alone cannot tell, because a learner keeps its
+    /// last leader forever.
     pub(crate) fn is_in_touch(&self, shard: ShardId) -> bool {
         let Some(raft) = self.rafts().get(shard as usize) else { return false };
         let (metrics, Shard { led_at, answered_at, .. }) = (raft.metrics(), self.shard(shard));
@@ -100,14 +102,14 @@ impl Node {
         if metrics.state != ServerState::Leader {
             return metrics.current_leader.is_some() && led_at.lock().as_ref().is_some_and(is_recent);
         }
-        // Not as the engine counts: it hears of no heartbeat while entries are on their way.
+        // Do not use openraft's own quorum timer, which misses heartbeats while entries are in flight.
         let answered_at = answered_at.lock();
         let is_there = |id: &&NodeId| **id == metrics.id || answered_at.get(id).is_some_and(is_recent);
         let quorums = metrics.membership_config.membership().get_joint_config();
         quorums.iter().all(|voters| voters.iter().filter(is_there).count() > voters.len() / 2)
     }
 
-    /// Whether this node leads a shard, as far as it knows.
+    /// Returns whether this node believes that it is the leader of `shard`.
     pub(crate) fn leads(&self, shard: ShardId) -> bool {
         self.rafts().get(shard as usize).is_some_and(|raft| raft.metrics().borrow().state == ServerState::Leader)
     }

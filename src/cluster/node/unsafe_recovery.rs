@@ -1,18 +1,19 @@
-//! The last resort, where most nodes are lost for ever: one that is left goes on alone, as a cluster of its own.
+//! Unsafe recovery: after a majority of the nodes is permanently lost, one survivor forms a new cluster on its own.
 //!
-//! What most nodes had decided and this one had not heard of is gone, and nobody can say what that was. So it happens only
-//! where somebody names the cluster that is lost, and the new one has another id: whoever else is left of the old one is
-//! refused, and cannot mix with it.
+//! Committed entries that had not reached the survivor are lost, and there is no way to tell which they were. The
+//! operator must therefore name the lost cluster explicitly. The new cluster has a different ID, so it rejects other
+//! survivors of the old one.
 //!
-//! - the new id is noted first. An interruption leaves a node that belongs to nobody, and that goes on with this at
-//!   its next start. Until all of it is done nobody is let in.
-//! - what the node's log has counts, decided or not.
-//! - where another shard counts on entries of the first one that are lost here, empty ones stand in their place: nothing
-//!   would ever come of what waits for them.
-//! - of a shard that the node has no replica of, the records are lost: its partitions go on empty. Where the end of a
-//!   partition is lost, those offsets stay empty.
-//! - before anybody can send, groups that were further than a log goes now are set to its end.
-//! - the topics are those that the node lists, which no entry need say. So nobody goes through those entries again.
+//! - RECOVERY-1: the new cluster ID is persisted first. An interrupted recovery leaves a node outside the old cluster,
+//!   and continues at the next start. No client or node is admitted until the recovery is complete.
+//! - RECOVERY-2: every entry in the node's log is kept, committed or not.
+//! - RECOVERY-3: if another shard depends on metadata entries that this node lacks, blank entries take their place.
+//!   Otherwise the dependent entries would wait forever.
+//! - RECOVERY-4: if the node has no replica of a shard, the shard's records are lost and its partitions continue empty.
+//!   If the tail of a partition is lost, those offsets remain a gap.
+//! - RECOVERY-5: before any producer can send, group offsets past the end of a log are reset to that end.
+//! - RECOVERY-6: the topic list is the one stored on this node, which the Raft log need not match. The old metadata
+//!   entries are therefore purged, so that no node replays them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,22 +33,23 @@ use crate::common::types::TopicPartition;
 use crate::storage::file_name::partition_dir;
 use crate::storage::quarantine::Quarantine;
 
-/// More elections than there are while a node is away.
+/// An upper bound on the number of elections that a node can miss while it is disconnected.
 const TERMS_UNHEARD: u64 = 1_000_000;
 
-/// Makes a node of a lost cluster the only one of a new cluster, which is called `cluster`.
+/// Starts an unsafe recovery by persisting an identity with the new cluster ID `cluster`.
 ///
 /// # Errors
-/// [`Error::InvalidConfig`] if it belongs to another cluster than `lost`, or to none; those of writing it down.
+/// [`Error::InvalidConfig`] if the node does not belong to cluster `lost`, and any error from writing the identity
+/// file.
 pub(crate) fn recover(home: &Home, known: Option<Identity>, lost: &str, cluster: u128) -> Result<Identity> {
     let refuse = |limit| Err(Error::InvalidConfig { setting: "recover_alone", value: lost.into(), limit });
     let Some(known) = known else {
-        return refuse("this directory belongs to no cluster: nothing is left here to go on with".into());
+        return refuse("this directory belongs to no cluster, so there is nothing to recover".into());
     };
     let current = format!("{:032x}", known.cluster);
     if current != lost {
         return refuse(format!(
-            "this node belongs to cluster {current}; where it has recovered already, open it without this setting"
+            "this node belongs to cluster {current}; if it has already recovered, open it without this setting"
         ));
     }
     let alone = Identity { cluster, is_alone: true, founders: Vec::new(), ..known };
@@ -55,10 +57,7 @@ pub(crate) fn recover(home: &Home, known: Option<Identity>, lost: &str, cluster:
     Ok(alone)
 }
 
-/// Has the log of a node say that it is the only replica of each shard, and the only member.
-///
-/// # Errors
-/// As [`Wal::append`].
+/// Appends Raft entries that make this node the only voter of every shard and the only member of the cluster.
 pub(crate) fn stand_alone(home: &Home, wal: &Wal, identity: &Identity, settings: &Cluster) -> Result<()> {
     let node = identity.node;
     for shard in 0..identity.shards {
@@ -67,7 +66,7 @@ pub(crate) fn stand_alone(home: &Home, wal: &Wal, identity: &Identity, settings:
         }
         let last = last_of(home, wal, shard)?;
         let term = last.map(|last| last.leader_id.term).max(wal.vote(shard).map(|vote| vote.leader_id.term));
-        // Others may have been elected since that this node has not heard of, and entries of other shards may name them.
+        // Skip past the terms of elections that this node missed, because entries of other shards may refer to them.
         let term = term.unwrap_or(0) + TERMS_UNHEARD;
         let nodes = BTreeMap::from([(node, BasicNode::new(&settings.address))]);
         let membership = openraft::Membership::new(vec![BTreeSet::from([node])], nodes);
@@ -89,8 +88,8 @@ pub(crate) fn stand_alone(home: &Home, wal: &Wal, identity: &Identity, settings:
     Ok(())
 }
 
-/// Has a shard's partitions go on empty. What was copied so far is put aside: no entry here speaks of it, and new
-/// records would be taken for those.
+/// Empties the partitions of a shard (RECOVERY-4). Partially copied data is quarantined: no local entry describes it,
+/// so new records would be mistaken for it.
 fn write_off(home: &Home, shard: ShardId, shards: ShardId) -> Result<()> {
     for (name, (topic, partition)) in places_in(&home.meta, shard, shards as usize) {
         let quarantine = Quarantine::new(home.dir.join("quarantine"), TopicPartition { topic: name, partition });
@@ -101,7 +100,7 @@ fn write_off(home: &Home, shard: ShardId, shards: ShardId) -> Result<()> {
     checkpoint.write(home, shard)
 }
 
-/// The last entry of the first shard that another one counts on.
+/// Returns the highest metadata log index on which any other shard depends.
 fn counted_on(home: &Home, wal: &Wal, shards: ShardId) -> Result<u64> {
     let mut last = 0;
     for shard in 1..shards {
@@ -121,7 +120,7 @@ fn counted_on(home: &Home, wal: &Wal, shards: ShardId) -> Result<u64> {
     Ok(last)
 }
 
-/// The last entry of a shard's log, which a checkpoint of another node may have overtaken.
+/// Returns the last log ID of a shard. If an installed snapshot is ahead of the log, first purges the log up to it.
 fn last_of(home: &Home, wal: &Wal, shard: ShardId) -> Result<Option<LogId>> {
     let (last, noted) = (wal.extent(shard).last, Checkpoint::read(home, shard)?.applied);
     if let Some(noted) = noted.filter(|noted| last.is_none_or(|last| last.index < noted.index)) {
@@ -138,7 +137,7 @@ mod tests {
     use crate::cluster::protocol::node::Charter;
 
     #[test]
-    fn what_counts_on_entries_that_are_lost_does_not_wait_for_them() {
+    fn recovery_pads_metadata_log_for_dependent_entries() {
         let broker = Broker::in_memory().expect("opened");
         let home = broker.registry().home();
         let wal = Wal::open(home, true, 1 << 20).expect("opened");

@@ -1,4 +1,4 @@
-//! How a node keeps to the [rules](crate::cluster::node::access_cache) of its cluster as long as it runs.
+//! Background tasks that keep a node's [access cache](crate::cluster::node::access_cache) current.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,15 +8,15 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::node::Node;
 use crate::cluster::raft::runtime::blocking;
 
-/// How often a node asks whether there are others, at least.
+/// The longest interval between two checks that the access cache is current.
 const ROUND: Duration = Duration::from_secs(1);
 
-/// Has whatever is decided hold here.
+/// Loads committed changes to ACLs, quotas and users as the metadata shard applies them (ACCESS-1).
 pub(crate) async fn hear(node: Arc<Node>) {
     let applied = node.shard(0).ledger.applied();
     loop {
         let heard = applied.index();
-        // What cannot be read is tried again with the next; until then the node is in doubt, after a while.
+        // A failed read is retried after the next entry. If it keeps failing, the cache is eventually marked stale.
         if node.rules().have_news() {
             let _ = blocking(|| node.rules().catch_up());
         }
@@ -24,7 +24,7 @@ pub(crate) async fn hear(node: Arc<Node>) {
     }
 }
 
-/// Has nobody allowed anything by rules that are too old.
+/// Periodically confirms the access cache with a quorum, and marks it stale if that fails for too long (ACCESS-2).
 pub(crate) async fn confirm(node: Arc<Node>) {
     let (rules, age_max) = (node.rules(), node.config().rules_max_age);
     let mut sure_at = (!rules.is_in_doubt()).then(Instant::now);

@@ -1,14 +1,14 @@
-//! How a node comes to its place: it founds a cluster with others that are as new, or joins one that is there.
+//! How a new node gets its identity: it bootstraps a cluster with other new nodes, or joins an existing one.
 //!
-//! - N-1: a cluster is founded once, by the first of the seeds, as many as all were told to expect, and only while none
-//!   of them has a place. The one whose name comes first writes the charter, and nobody takes two.
-//! - N-2: whoever has no place, and meets a member, joins. So a node that has lost its disk can join, and never found.
-//!   One that would found alone first listens whether members come to look for it.
-//! - N-3: all founders know each other, and each sees to it that the others have their places, also one that has lost
-//!   its disk since. That ends with the first vote that one of the others has given: who has forgotten its own could give
-//!   it twice, and an empty log answer for what was there.
-//! - N-4: the log of each founder begins with who decides, but nobody stands for election before all have their places,
-//!   or for a while most. One that is lost then is a member that is missing, and can be replaced.
+//! - NODE-1: a cluster is bootstrapped once, by the first `bootstrap_expect` seeds, and only while none of them has an
+//!   identity. The node whose name sorts first creates the bootstrap configuration, and no node accepts a second one.
+//! - NODE-2: a node without an identity that meets a member joins. So a node that has lost its disk rejoins and never
+//!   bootstraps. A node that would bootstrap alone first waits to see whether members contact it.
+//! - NODE-3: the initial members know each other, and each one gives the others their identities, including a node that
+//!   has lost its disk since. This stops once any of them has voted: a node that has forgotten its vote could vote
+//!   twice, and its empty log could replace committed entries.
+//! - NODE-4: each initial member's log starts with the voter set, but no node campaigns until all have an identity, or
+//!   a majority has had one for some time. A node lost after that is an unavailable member and can be replaced.
 
 use std::time::Duration;
 
@@ -24,16 +24,17 @@ use crate::cluster::rpc::Lane;
 use crate::cluster::tasks::isr_monitor;
 use crate::common::error::Result;
 
-/// How long one round of asking the others takes at least.
+/// The pause between two rounds of contacting the other nodes.
 const ROUND: Duration = Duration::from_millis(200);
 const PATIENCE: Duration = Duration::from_secs(2);
-/// How long most founders wait for the others, before they begin without them.
+/// How long a majority of the initial members waits for the rest before it starts elections.
 const BEGIN_MAX: Duration = Duration::from_secs(5);
 
-/// Finds the place of a node that has none.
+/// Obtains an identity for a new node, by joining a cluster or starting a bootstrap. Retries until one succeeds.
 ///
 /// # Errors
-/// [`Error::Io`](crate::Error::Io), [`Error::StorageFull`](crate::Error::StorageFull): the place is not noted.
+/// [`Error::Io`](crate::Error::Io) or [`Error::StorageFull`](crate::Error::StorageFull) if the identity cannot be
+/// persisted.
 pub(crate) async fn settle(node: &Node) -> Result<Identity> {
     let Cluster { name, address, expect, .. } = node.config();
     let founders = node.config().founders();
@@ -52,7 +53,7 @@ pub(crate) async fn settle(node: &Node) -> Result<Identity> {
                 has_met_a_member = true;
                 match join(node, &seed, attempt).await {
                     Some(Ok(charter)) => {
-                        // The others may have some.
+                        // The cluster may have ACLs or users that this node has not loaded yet.
                         node.rules().set_doubt(true);
                         return node
                             .accept(Identity { remote: (1..charter.shards).collect(), ..Identity::new(charter) });
@@ -92,10 +93,11 @@ async fn join(node: &Node, seed: &str, attempt: u64) -> Option<Result<Charter, F
     node.ask(seed, Lane::Control, &request, node.config().patience).await
 }
 
-/// Has all founders take their places, and the cluster begin. For space on the disk it waits.
+/// Completes the bootstrap: gives every initial member its identity, starts elections and commits the member list. If
+/// the disk is full, waits for free space.
 ///
 /// # Errors
-/// [`Error::Io`](crate::Error::Io): it is not noted that this is done.
+/// [`Error::Io`](crate::Error::Io) if the completion cannot be persisted.
 pub(crate) async fn found(node: &Node, identity: &Identity) -> Result<()> {
     let founders = &identity.founders;
     let mut most_since = None;
@@ -109,14 +111,14 @@ pub(crate) async fn found(node: &Node, identity: &Identity) -> Result<()> {
                 raft.runtime_config().elect(true); // N-4
             }
             if is_first && node.taken_up().wal.vote(shard).is_none() {
-                // It need not wait for its turn. Where this fails the node has ended.
+                // Campaign without waiting for the election timeout. This fails only if the node has stopped.
                 let _ = raft.trigger().elect().await;
             }
         }
-        // At once: until then nobody is a member, and nobody can leave.
+        // Commit the member list as soon as there is a leader: until then no node is a member or can leave.
         if timeout(ROUND, node.until(0, |now| now.current_leader.map(drop))).await.is_ok() {
-            node.rafts()[0].runtime_config().elect(true); // This one may end before it has decided.
-            // What fails is tried again.
+            node.rafts()[0].runtime_config().elect(true); // The current leader may stop before it commits.
+            // A failure is retried in the next iteration.
             let _ = node.decide(0, Item::Found { members: founders.clone() }).await;
         }
     }
@@ -124,7 +126,7 @@ pub(crate) async fn found(node: &Node, identity: &Identity) -> Result<()> {
     node.note(|identity| identity.founders.clear()).await
 }
 
-/// Gives the other founders their places, if they have none (N-3). Returns how many have theirs, this one among them.
+/// Sends identities to the initial members that have none (NODE-3). Returns how many have one, including this node.
 async fn place(node: &Node, identity: &Identity) -> usize {
     let (mut there, mut new) = (Vec::new(), Vec::new());
     for (id, (_, address)) in (1..).zip(&identity.founders).filter(|(id, _)| *id != identity.node) {
@@ -138,7 +140,8 @@ async fn place(node: &Node, identity: &Identity) -> usize {
     if new.is_empty() || placed + new.len() < identity.founders.len() {
         return placed;
     }
-    // Asked only now: who was elected with a vote that is forgotten had another one as well, and by now that shows.
+    // Check for votes only now: a leader elected with a forgotten vote also needed another one, which is visible by
+    // now.
     for (id, address) in there {
         if !greet(node, address).await.is_some_and(|greeting| greeting.node == id && !greeting.has_voted) {
             return placed;
@@ -160,7 +163,7 @@ async fn greet(node: &Node, address: &str) -> Option<Greeting> {
     node.ask(address, Lane::Control, &Request::Hail(node.greeting()), PATIENCE).await
 }
 
-/// Tells the cluster that a node has come which it has let in.
+/// Notifies the cluster that this newly admitted node has started. Retries until the notification is committed.
 pub(crate) async fn arrive(node: &Node, id: NodeId) {
     loop {
         for seed in node.seeds() {
@@ -188,7 +191,7 @@ mod tests {
     use crate::cluster::rpc::transport::Sockets;
     use crate::cluster::rpc::{Hello, PeerSecurity, Peers};
 
-    /// Three founders, whose first comes and goes.
+    /// The names and addresses of three initial members. The tests simulate the loss of the first one's disk.
     struct Founders(Vec<(String, String)>);
 
     impl Founders {
@@ -205,13 +208,14 @@ mod tests {
             Broker::builder().in_memory().cluster(cluster).open().expect("a node")
         }
 
-        /// The place of one of them, from the first.
+        /// Returns the request with which the first member assigns `node` its identity.
         fn place(&self, node: NodeId) -> Request {
             let charter = Charter { cluster: 7, shards: 2, node };
             Request::Found { charter, founders: self.0.clone() }
         }
 
-        /// Says something to one of them, as the first did before it lost its disk. Whether there was an answer.
+        /// Sends a request to `node`, as the first member did before it lost its disk. Returns whether the response was
+        /// non-empty.
         fn tell(&self, node: NodeId, request: &Request) -> bool {
             let telling = async {
                 let peers = Peers::new(Arc::new(Sockets), Hello { cluster: 0, node: 0 }, PeerSecurity::Insecure);
@@ -222,27 +226,27 @@ mod tests {
         }
     }
 
-    /// It waited for ever, and so did the others.
+    /// Without its identity the node would wait forever, and so would the other initial members.
     #[test]
-    fn a_founder_that_loses_its_disk_before_the_cluster_has_begun_gets_its_place_again() {
+    fn initial_member_wiped_before_first_vote_keeps_its_id() {
         for given in [&[2][..], &[2, 3]] {
             let founders = Founders::new();
             let _others = [founders.open(1), founders.open(2)];
-            // This is the last that was heard of the first.
+            // These are the first member's last requests before it loses its disk.
             given.iter().for_each(|node| assert!(founders.tell(*node, &founders.place(*node))));
             let first = founders.open(0);
-            first.topic("orders").create().unwrap_or_else(|error| panic!("{given:?} had their places: {error}"));
+            first.topic("orders").create().unwrap_or_else(|error| panic!("{given:?} had their identities: {error}"));
             let members = || first.cluster().expect("a cluster").status().members;
-            // The topic may have come before them.
+            // The topic may be committed before the member list.
             let wait = |members: &Vec<_>| members.is_empty().then(|| std::thread::sleep(ROUND)).is_none();
             let members = std::iter::repeat_with(members).take(100).find(wait).expect("the cluster has begun");
             assert_eq!(members.iter().map(|member| member.id).collect::<Vec<_>>(), [1, 2, 3]);
         }
     }
 
-    /// With the vote that it has forgotten somebody may lead, and have acked something.
+    /// The forgotten vote may have elected a leader that has acknowledged writes.
     #[test]
-    fn a_founder_that_loses_its_disk_after_a_vote_is_another_node() {
+    fn initial_member_wiped_after_vote_gets_new_id() {
         let founders = Founders::new();
         let _others = [founders.open(1), founders.open(2)];
         [2, 3].iter().for_each(|node| assert!(founders.tell(*node, &founders.place(*node))));

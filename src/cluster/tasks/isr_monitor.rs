@@ -1,7 +1,8 @@
-//! Which replicas are in sync: each node asks all others once a second how far they are.
+//! Tracks the in-sync replicas (ISR): once per second, each node asks all members for their applied indexes.
 //!
-//! It is for people and their tools, and tombstones wait for it; no ack and no election does. As in Kafka a replica is in sync
-//! by time, not by a number of records: it has done all that anybody had done at the census before.
+//! The ISR is reported to operators and tools, and tombstone removal waits for it. Acks and elections do not depend on
+//! it. As in Kafka, a replica is in sync by time and not by record count: it must have applied everything that any
+//! replica had applied at the previous check.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,13 +16,13 @@ use crate::cluster::protocol::node::{Applied, FEATURE_LEVEL, Outline, Request, d
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::cluster::rpc::Lane;
 
-/// Between two of them, and for a member to answer.
+/// The interval between ISR checks, and the timeout for each member's response.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Takes one after the other, as long as the node runs.
+/// Runs ISR checks for as long as the node runs.
 pub(crate) async fn run(node: Arc<Node>) {
     let mut marks = vec![Mark::default(); node.rafts().len()];
-    // A member that does not answer keeps the level that it had.
+    // A member that does not respond keeps its last known feature level.
     let mut levels = BTreeMap::new();
     loop {
         let answers = ask_all(&node).await;
@@ -60,25 +61,27 @@ async fn ask_all(node: &Arc<Node>) -> Vec<(NodeId, Applied, u32)> {
 }
 
 impl Node {
-    /// How far the shards are that this node serves, if it is the one that is meant.
+    /// Returns the applied index of each shard that this node can serve. Empty if `id` is not this node, or it has
+    /// failed.
     pub(crate) fn applied(&self, id: NodeId) -> Applied {
         let takes_part = self.is(id) && self.failure().is_none() && self.ended().is_none();
         let served = self.shard_ids().filter(|shard| takes_part && self.can_serve(*shard));
         served.map(|shard| (shard, self.shard(shard).ledger.applied().index())).collect()
     }
 
-    /// Who was in sync at the last census.
+    /// Returns the shard's in-sync replicas as of the last ISR check.
     pub(crate) fn in_sync(&self, shard: ShardId) -> Vec<NodeId> {
         self.shard(shard).in_sync.lock().clone()
     }
 }
 
-/// How far a shard was when its leader last answered. Without that one, all who answer may be behind.
+/// The highest applied index of a shard at the last check that its leader answered. Checks without the leader do not
+/// count, because all the other replicas may be lagging.
 #[derive(Clone, Default)]
 struct Mark(Option<u64>);
 
 impl Mark {
-    /// Says who has come so far, and moves on.
+    /// Returns the replicas that have reached the threshold, then advances the threshold for the next check.
     fn judge(&mut self, applied: &BTreeMap<NodeId, u64>, leader: Option<NodeId>) -> Vec<NodeId> {
         let is_led = leader.is_some_and(|leader| applied.contains_key(&leader));
         let furthest = applied.values().copied().max().filter(|_| is_led);
@@ -93,10 +96,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replica_is_in_sync_that_is_as_far_as_any_was_the_time_before() {
+    fn replica_is_in_sync_if_it_reached_previous_maximum() {
         let mut mark = Mark::default();
         let mut judge = |applied: &[(NodeId, u64)]| mark.judge(&applied.iter().copied().collect(), Some(1));
-        assert!(judge(&[(3, 5)]).is_empty(), "one that has just started does not know how far the others are");
+        assert!(judge(&[(3, 5)]).is_empty(), "no replica is in sync before the leader has responded");
         assert_eq!(judge(&[(1, 100), (2, 100), (3, 5)]), [1, 2]);
         assert_eq!(judge(&[(1, 900), (2, 100), (3, 99)]), [1, 2]);
         assert_eq!(judge(&[(2, 899), (3, 900)]), [3]);

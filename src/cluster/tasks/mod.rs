@@ -1,4 +1,11 @@
-//! What a node does as long as it runs: it finds its place, has decided what it is asked for, and looks after its shards.
+//! A node's main loop and background tasks. This file starts the tasks and sends the queued proposals.
+//!
+//! - `bootstrap`: bootstraps or joins a cluster.
+//! - `reassignment` moves replicas and leaders, and `replica_lifecycle` fetches or deletes the local data to match.
+//! - `isr_monitor`: tracks the in-sync replicas.
+//! - `access_refresh`: keeps the cached ACLs, quotas and users current.
+//! - `txn_timeout`: aborts timed-out transactions.
+//! - `repair`: finds corrupt segments and repairs them from other nodes.
 
 pub(crate) mod reassignment;
 pub(crate) mod replica_lifecycle;
@@ -27,29 +34,29 @@ use crate::cluster::tasks::replica_lifecycle::Custody;
 use crate::common::error::{Error, Result};
 use crate::net::task::first;
 
-/// How often a node looks after its shards.
+/// The interval of the node's maintenance loop.
 const ROUND: Duration = Duration::from_millis(250);
-/// So many rounds without an election, and shards go to those who are to lead them.
+/// The number of maintenance rounds without an election after which leadership moves to the preferred leaders.
 const CALM: u32 = 8;
 
-/// Runs a node until that is dropped.
+/// Runs a node until the returned future is dropped.
 ///
 /// # Errors
-/// Why this node cannot be what it was to be, or is no more.
+/// The reason why the node could not start, has failed, or is no longer a member.
 pub(crate) async fn run(node: &Arc<Node>) -> Result<Infallible> {
     let identity = match node.accepted() {
         Some(identity) => identity,
         None => bootstrap::settle(node).await?,
     };
     node.take_up(identity)?;
-    let identity = node.accepted().expect("it was taken up");
+    let identity = node.accepted().expect("a node with open shards has an identity");
     for shard in &node.taken_up().shards {
         let supplier: Weak<Node> = Arc::downgrade(node);
         shard.ledger.set_supplier(supplier);
     }
     node.groups().set_own_seat(node.seats().draw(&node.config().name, || node.registry().home().fs.random()));
     node.start(&identity).await?;
-    // They end with this task.
+    // Dropping the set aborts these tasks when this function ends.
     let mut tasks = JoinSet::new();
     for shard in 0..identity.shards {
         tasks.spawn(propose(Arc::clone(node), shard));
@@ -74,14 +81,15 @@ pub(crate) async fn run(node: &Arc<Node>) -> Result<Infallible> {
         }
         pending().await
     };
-    // It may take long, as on a full disk, and others have to lead meanwhile.
+    // Run both concurrently: bootstrap can take long, for example on a full disk, and leadership must move meanwhile.
     first(settling, go_round(node)).await
 }
 
-/// Looks after the shards again and again.
+/// Runs the periodic maintenance of the node's shards and group sessions.
 ///
 /// # Errors
-/// [`Error::NotAMember`], once this node has left; what one of its replicas could not do (M-3): the others count on it.
+/// [`Error::NotAMember`] once this node has been removed. The error of a replica that could not apply an entry (SM-3):
+/// the node must stop, because the other nodes rely on it.
 async fn go_round(node: &Node) -> Result<Infallible> {
     let (mut terms, mut calm, mut lonely) = (Vec::new(), 0, 0);
     loop {
@@ -99,7 +107,7 @@ async fn go_round(node: &Node) -> Result<Infallible> {
         calm = if now == terms { calm + 1 } else { 0 };
         terms = now;
         reassignment::move_leader(node, calm >= CALM).await;
-        // Who is let go of does not hear it: the others tell it nothing any more.
+        // A removed node is not notified, because the leader stops replicating to it. So it has to ask.
         lonely = if node.is_in_touch(0) { 0 } else { lonely + 1 };
         if (node.is_leaving() || lonely >= CALM) && node.has_left().await {
             return Err(Error::NotAMember);
@@ -108,8 +116,9 @@ async fn go_round(node: &Node) -> Result<Infallible> {
     }
 }
 
-/// Passes on what changes in a shard; and has the groups know whenever this node begins to coordinate them, or ceases to.
-/// Nobody else waits for openraft's own news, which wakes in an order of chance: no simulated run could be repeated.
+/// Forwards a shard's Raft state changes to the node's waiters, and notifies the group coordinator when this node gains
+/// or loses that role. Only this task waits on openraft's watch channel, whose random wake-up order would make
+/// simulations non-deterministic.
 async fn heed(node: Arc<Node>, shard: ShardId) {
     let mut metrics = node.rafts()[shard as usize].metrics();
     loop {
@@ -117,7 +126,7 @@ async fn heed(node: Arc<Node>, shard: ShardId) {
             let now = metrics.borrow_and_update();
             (now.state == ServerState::Leader).then_some(now.current_term)
         };
-        // First: groups may wait for the disk.
+        // Notify first, because the group coordinator may block on the disk.
         node.shifts().notify_all();
         if node.proposals().line(shard).set_term(term) && shard == 0 {
             blocking(|| node.groups().heed_term());
@@ -128,14 +137,14 @@ async fn heed(node: Arc<Node>, shard: ShardId) {
     }
 }
 
-/// Has shards that keep the log long note how far they are.
+/// Snapshots and purges the shards that keep old segments of the shared Raft log from being deleted.
 async fn keep_log_short(node: &Node) {
     let wal = &node.taken_up().wal;
     for shard in wal.laggards() {
         let raft = &node.rafts()[shard as usize];
         let RaftMetrics { last_applied, snapshot, purged, .. } = *raft.metrics().borrow();
         if purged == last_applied && node.proposals().line(shard).is_remote() {
-            // What fails is tried again in the next round.
+            // A failure is retried in the next round.
             let _ = blocking(|| wal.carry_forward(shard));
             continue;
         }
@@ -144,8 +153,8 @@ async fn keep_log_short(node: &Node) {
             let _ = raft.trigger().purge_log(noted.index).await;
         }
     }
-    // What it says of the members counts after a restart from the first moment on, and not only once others answer: a node
-    // that does not know of its place believes that it has never heard who may do what.
+    // Snapshot the member list early, so that it is available right after a restart, without a quorum. A node that is
+    // missing from its own member list treats its access settings as stale.
     let first = &node.rafts()[0];
     let is_noted = first.metrics().borrow().snapshot.is_some();
     if !is_noted && node.members().keys().any(|id| node.is(*id)) {
@@ -153,12 +162,13 @@ async fn keep_log_short(node: &Node) {
     }
 }
 
-/// Has the members know where this one is reached, and moves replicas. It waits for others, which the rounds must not.
+/// Publishes this node's addresses and moves replicas. It is a separate task because it waits for other nodes, which
+/// the maintenance loop must not do.
 async fn arrange(node: Arc<Node>, id: NodeId) {
     loop {
         let (address, clients) = (node.config().address.clone(), node.clients());
         if node.members().get(&id).is_some_and(|member| (&member.address, &member.clients) != (&address, &clients)) {
-            // What fails is tried again in the next round.
+            // A failure is retried in the next round.
             let _ = node.decide(0, Item::Announce { node: id, address, clients }).await;
         }
         reassignment::move_replicas(&node).await;
@@ -166,7 +176,7 @@ async fn arrange(node: Arc<Node>, id: NodeId) {
     }
 }
 
-/// Has everything decided that this node asks of a shard.
+/// Sends the proposals queued for `shard` to its leader, one command at a time.
 async fn propose(node: Arc<Node>, shard: ShardId) {
     let Some(Identity { node: id, incarnation, .. }) = node.accepted() else { return };
     let clock = node.registry().home().clock.clone();
@@ -177,7 +187,7 @@ async fn propose(node: Arc<Node>, shard: ShardId) {
         let late = asked[0].since + node.proposals().patience();
         let after = match shard {
             0 => 0,
-            // Who is late asks for nothing.
+            // After a timeout the value does not matter: the deadline has passed, so the command is never sent.
             _ => {
                 timeout_at(late, node.shard(0).ledger.prerequisite(node.proposals().line(0).told())).await.unwrap_or(0)
             }
@@ -189,7 +199,7 @@ async fn propose(node: Arc<Node>, shard: ShardId) {
             if asked.iter().any(Asked::is_change) {
                 let applied = node.shard(shard).ledger.applied();
                 let is_remote = node.until(shard, |_| line.is_remote().then_some(()));
-                // Who is late here finds it done a little later.
+                // Wait until the change is applied locally. After a timeout it becomes visible a little later.
                 let _ = timeout_at(late, first(applied.until(*index), is_remote)).await;
             }
         }

@@ -1,5 +1,7 @@
-//! What leaders do when members come and go: the first shard's says where all are to be, and each brings its replicas and
-//! its leadership there. One step at a time, each safe by itself; what cannot be done now is tried again in the next round.
+//! Replica reassignment and preferred-leader election after nodes join or leave.
+//!
+//! The metadata shard's leader commits the target placement, and each shard's leader moves its replicas and its
+//! leadership towards it. Every step is safe by itself, and a step that fails is retried in the next round.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +14,7 @@ use crate::cluster::raft::command::Item;
 use crate::cluster::raft::snapshot::Member;
 use crate::cluster::raft::{NodeId, ShardId};
 
-/// Takes the next steps with the replicas.
+/// Performs the next step of replica reassignment for each shard that this node leads.
 pub(crate) async fn move_replicas(node: &Node) {
     if node.leads(0)
         && let Some(item) = next_decision(node)
@@ -22,19 +24,20 @@ pub(crate) async fn move_replicas(node: &Node) {
         let _ = node.decide(0, item).await;
     }
     for shard in led(node) {
-        // After a start this node goes through placements of the past.
+        // Sync the metadata first, because a restarted node replays outdated placements.
         if next_change(node, shard).is_some()
             && node.keep_up().await
             && let Some(change) = next_change(node, shard)
             && is_safe(node, shard, &change).await
         {
-            // Without a majority the engine never answers.
+            // Without a quorum, openraft never completes this call.
             let _ = timeout(TRY, node.rafts()[shard as usize].change_membership(change, true)).await;
         }
     }
 }
 
-/// A placement that fits the members, or the end of one that has given up its shards.
+/// Returns the next metadata change: a placement that matches the current members, or the final removal of a leaving
+/// member that has no replicas left.
 fn next_decision(node: &Node) -> Option<Item> {
     let (before, staying) = (node.ledger()?.placement(), Vec::from_iter(staying(node).into_keys()));
     staying.first()?;
@@ -51,20 +54,21 @@ fn next_decision(node: &Node) -> Option<Item> {
     leaving.find(is_out).map(|node| Item::Forget { node })
 }
 
-/// New replicas learn, then they vote in place of the old ones, then those go. All members learn of the first shard.
+/// Returns the next Raft membership change for a shard. New replicas are added as learners and then replace the old
+/// voters, which are removed last. Every member is at least a learner of the metadata shard.
 fn next_change(node: &Node, shard: ShardId) -> Option<ChangeMembers<NodeId, BasicNode>> {
     let (now, wanted) = (node.own_outline(shard), BTreeSet::from_iter(node.ledger()?.voters_for(shard)));
     let mut holders = staying(node);
     holders.retain(|id, _| shard == 0 || wanted.contains(id));
     if wanted.is_empty() || !wanted.iter().all(|id| holders.contains_key(id)) {
-        return None; // The placement is still to come.
+        return None; // The matching placement is not committed yet.
     }
     let new = holders.iter().filter(|(id, _)| !now.has(**id));
     let new: BTreeMap<_, _> = new.map(|(id, member)| (*id, BasicNode::new(&member.address))).collect();
     if !new.is_empty() {
         return Some(ChangeMembers::AddNodes(new));
     }
-    // No other shard goes on where the first one does not.
+    // A node leaves the metadata shard last, because its other shards cannot advance without it.
     let may_go = |id: &NodeId| {
         !holders.contains_key(id) && (shard != 0 || node.outlines().skip(1).all(|other| other.has_let_go(*id)))
     };
@@ -73,12 +77,12 @@ fn next_change(node: &Node, shard: ShardId) -> Option<ChangeMembers<NodeId, Basi
         return Some(ChangeMembers::RemoveNodes(gone));
     }
     let mut voters = wanted;
-    // A leader that is to go hands over first, to one that votes by then.
+    // The leader stays a voter until it has transferred its leadership to one of the new voters.
     voters.insert(now.node);
     (!now.is_settled || voters != BTreeSet::from_iter(now.voters)).then_some(ChangeMembers::ReplaceAllVoters(voters))
 }
 
-/// Whether those that are to get a vote have the records, and most of all that are to vote are there with theirs.
+/// Returns whether a change of voters is safe: every new voter, and a majority of the resulting set, must be caught up.
 async fn is_safe(node: &Node, shard: ShardId, change: &ChangeMembers<NodeId, BasicNode>) -> bool {
     let ChangeMembers::ReplaceAllVoters(voters) = change else { return true };
     let (now, mut ready) = (node.own_outline(shard), 0);
@@ -92,8 +96,8 @@ async fn is_safe(node: &Node, shard: ShardId, change: &ChangeMembers<NodeId, Bas
     ready > voters.len() / 2
 }
 
-/// Has one shard of this node go to its preferred leader, in calm times. One that this node cannot or is not to lead goes to
-/// anybody, and at once.
+/// Transfers the leadership of at most one shard. A shard moves to its preferred leader only if `is_calm` (no recent
+/// elections). A shard that this node cannot or should not lead moves immediately to any suitable voter.
 pub(crate) async fn move_leader(node: &Node, is_calm: bool) {
     let is_fit = node.is_fit();
     for shard in led(node) {
@@ -112,24 +116,24 @@ pub(crate) async fn move_leader(node: &Node, is_calm: bool) {
     }
 }
 
-/// Has others lead what this node leads, since it is about to end.
+/// Transfers the leadership of every shard that this node leads, before the node stops.
 pub(crate) async fn retire(node: &Node) {
     for shard in led(node) {
         hand_over(node, shard, &heirs(node, shard)).await;
     }
 }
 
-/// The voters of a shard that stay, in another order for each shard.
+/// Returns the voters of a shard that are not leaving, rotated by shard ID to spread the leaderships.
 fn heirs(node: &Node, shard: ShardId) -> Vec<NodeId> {
     let (members, mut heirs) = (node.members(), node.own_outline(shard).voters);
-    // A node without space may not have heard of the members yet.
+    // Keep unknown voters: a node with a full disk may not have applied the member list yet.
     heirs.retain(|id| members.get(id).is_none_or(|member| !member.is_leaving));
     let first = shard as usize % heirs.len().max(1);
     heirs.rotate_left(first);
     heirs
 }
 
-/// Has the first of these lead a shard that can. Whether one does.
+/// Transfers a shard's leadership to the first of `heirs` that can take it. Returns whether a transfer succeeded.
 async fn hand_over(node: &Node, shard: ShardId, heirs: &[NodeId]) -> bool {
     let now = node.own_outline(shard);
     for heir in heirs.iter().filter(|heir| **heir != now.node && now.voters.contains(heir)) {

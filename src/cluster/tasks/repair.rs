@@ -1,9 +1,11 @@
-//! How a node repairs its damaged segments from other members, and finds those that nobody reads.
+//! Repairs corrupt segments from other members, and scrubs the logs to find corruption in data that is not being read.
 //!
-//! It keeps its own good batches and asks for the rest, whoever has it: so all nodes may be damaged, in different places.
+//! A repair keeps the node's own intact batches and fetches the rest from any member that has them. It therefore works
+//! even if every replica is corrupt, as long as the corruption is at different offsets.
 //!
-//! A compacted topic is first tried otherwise: all sealed segments, from one member. A replica may have let go of a value
-//! and of its tombstone while another still has both, and a mixture of the two may have the value alone.
+//! For a compacted topic, the node first tries to copy all sealed segments from a single member. One replica may have
+//! removed a value and its tombstone while another still has both, and mixing the two could keep the value without the
+//! tombstone.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -26,26 +28,26 @@ use crate::log::alert::Alert;
 use crate::log::repair::{Extent, Repair};
 use crate::log::repair_queue::Suspect;
 
-/// Between two tries: at first, and after many.
+/// The initial delay between repair attempts. It doubles up to `PAUSE_MAX`.
 const PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// How often a compacted topic is asked of one member alone, before a mixture is better than nothing.
+/// The number of attempts to repair a compacted partition from a single member, before replicas are mixed.
 const TRIES_UNMIXED: u32 = 4;
-/// A scrub reads so many bytes, and then pauses for so long.
+/// The number of bytes that a scrub reads before each pause of `SCRUB_PAUSE`.
 const SCRUB_BYTES: usize = 1 << 20;
 const SCRUB_PAUSE: Duration = Duration::from_millis(250);
 
-/// What is remembered of a segment from one try to the next.
+/// The retry state of one segment's repair.
 struct Case {
     since: Instant,
     due: Instant,
     pause: Duration,
     tries_unmixed: u32,
-    /// What was found last.
+    /// The corruption found by the latest attempt.
     damage: Option<Arc<Damage>>,
 }
 
-/// Repairs what reads report, as long as the node runs.
+/// Repairs the segments that reads report as corrupt, for as long as the node runs.
 pub(crate) async fn look_after(node: Arc<Node>) {
     let home = node.registry().home();
     let (suspects, mut cases) = (&home.workers.suspects, BTreeMap::new());
@@ -61,7 +63,8 @@ pub(crate) async fn look_after(node: Arc<Node>) {
                 Ok(true) | Err(Error::UnknownTopic { .. } | Error::TopicDeleted { .. }) => {
                     cases.remove(&suspect);
                     suspects.clear(suspect);
-                    // They may have been in it, and else are read only when something is decided.
+                    // The segment may have held access settings, which are otherwise reloaded only after the next
+                    // commit.
                     let _ = blocking(|| node.rules().catch_up());
                 }
                 failed => {
@@ -69,21 +72,22 @@ pub(crate) async fn look_after(node: Arc<Node>) {
                     if case.since.elapsed() < node.config().patience || !suspects.is_awaited(suspect) {
                         continue;
                     }
-                    let reason = failed.map_or_else(|error| error.to_string(), |_| "no member has given them".into());
+                    let reason = failed
+                        .map_or_else(|error| error.to_string(), |_| "no other member could supply the records".into());
                     if let Some(damage) = case.damage.clone() {
                         home.alerts.tell(Alert::RepairOverdue { damage, reason });
                     }
                     suspects.set_overdue(suspect);
                 }
             }
-            // Consumers wait for news of the partition.
+            // Wake the consumers that are waiting on the partition.
             let _ = blocking(|| node.registry().partition(suspect.place).map(|partition| partition.tell()));
         }
         sleep(PAUSE).await;
     }
 }
 
-/// Whether the segment is whole now.
+/// Makes one attempt to repair a segment. Returns whether the segment is now intact.
 async fn try_to_repair(node: &Node, Suspect { place, base }: Suspect, case: &mut Case) -> Result<bool> {
     let home = node.registry().home();
     let Some(log) = blocking(|| own_log(node, place))? else { return Ok(true) };
@@ -91,7 +95,7 @@ async fn try_to_repair(node: &Node, Suspect { place, base }: Suspect, case: &mut
     case.damage = Some(Arc::clone(&damage));
     let others = node.members().into_iter().filter(|(id, _)| !node.is(*id));
     let mut donors = Donors { node, place, addresses: others.map(|(_, member)| member.address).collect() };
-    // Nothing is written while nobody can help.
+    // Write nothing unless some member can supply the first corrupt offset.
     let first = damage.from.max(log.start());
     if !donors.find(first).await {
         return Ok(false);
@@ -104,7 +108,7 @@ async fn try_to_repair(node: &Node, Suspect { place, base }: Suspect, case: &mut
     let extent = if is_unmixed { Extent::AllSealed } else { Extent::Segment };
     let Some(mut repair) = blocking(|| Repair::begin(&log, first, extent))? else { return Ok(false) };
     let is_written = if is_unmixed {
-        // Each try begins with another one, of those that can help.
+        // Start each attempt with a different member that has the data.
         for _ in 0..case.tries_unmixed {
             donors.addresses.rotate_left(1);
             donors.find(first).await;
@@ -122,22 +126,22 @@ async fn try_to_repair(node: &Node, Suspect { place, base }: Suspect, case: &mut
     Ok(is_repaired)
 }
 
-/// The log of a partition, if this node has a copy.
+/// Returns the local log of a partition, or `None` if the partition is read from other nodes.
 fn own_log(node: &Node, place: Place) -> Result<Option<Arc<Log>>> {
     let log = Arc::clone(node.registry().partition(place)?.log());
     Ok(log.remote().is_none().then_some(log))
 }
 
-/// The members that may have what a partition lacks.
+/// The other members from which a repair can fetch a partition's batches.
 struct Donors<'a> {
     node: &'a Node,
     place: Place,
-    /// Who cannot help goes to the end: one that is gone costs a timeout.
+    /// The addresses in the order to try. A member that fails moves to the end, because a dead one costs a timeout.
     addresses: Vec<String>,
 }
 
 impl Donors<'_> {
-    /// Whether one of them can read an offset.
+    /// Moves a member that can read `offset` to the front of the list. Returns whether there is one.
     async fn find(&mut self, offset: Offset) -> bool {
         for _ in 0..self.addresses.len() {
             if !self.ask(&self.addresses[0], offset..offset + 1).await.is_empty() {
@@ -148,7 +152,8 @@ impl Donors<'_> {
         false
     }
 
-    /// Has a repair written to its end with this node's batches, and with anybody's where it has none. Whether it is.
+    /// Writes the rest of a repair from local batches, fetching the missing ones from any member. Returns whether the
+    /// repair is complete.
     async fn fill_holes(&mut self, repair: &mut Repair) -> Result<bool> {
         while let Some(lacking) = blocking(|| repair.keep_own())? {
             let mut refusals = 0;
@@ -169,7 +174,8 @@ impl Donors<'_> {
         Ok(true)
     }
 
-    /// The same with the batches of one member alone, if they fit into a segment.
+    /// Writes the rest of a repair using only batches from `donor`. Returns `false` if some are missing or they do not
+    /// fit in one segment.
     async fn give_all(&self, donor: &str, repair: &mut Repair) -> Result<bool> {
         let end = repair.rest().end;
         while !repair.rest().is_empty() {
@@ -180,14 +186,14 @@ impl Donors<'_> {
         Ok(true)
     }
 
-    /// Has a member give what comes next before `until`. Whether the repair has come any further.
+    /// Fetches the next batches before `until` from `donor` and adds them to the repair. Returns whether it advanced.
     async fn give(&self, donor: &str, repair: &mut Repair, until: Offset) -> Result<bool> {
         let from = repair.rest().start;
         let batches = self.ask(donor, from..until).await;
         blocking(|| {
             for Batch { base, bytes, .. } in &batches {
                 let is_taken = match BatchView::parse(bytes) {
-                    // The checksum leaves out the base offset.
+                    // Compare the base offset, which the batch checksum does not cover.
                     Ok(batch) => batch.header().base_offset == *base && repair.take(Some(&batch), until)?,
                     Err(_) => bytes.is_empty() && *base == until && repair.take(None, until)?,
                 };
@@ -199,7 +205,7 @@ impl Donors<'_> {
         })
     }
 
-    /// The first batches that a member has of these offsets; none if it cannot help.
+    /// Fetches the first batches in `offsets` from `donor`. Returns an empty list on any failure.
     async fn ask(&self, donor: &str, offsets: Range<Offset>) -> Vec<Batch> {
         let place = (self.place.0.0, self.place.1);
         let request = Request::Refetch { place, from: offsets.start, until: offsets.end };
