@@ -59,7 +59,7 @@ impl Broker {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Listen`] with what the system says, [`Error::InvalidConfig`], [`Error::Denied`], [`Error::Closed`].
+    /// [`Error::Listen`] with the OS error, [`Error::InvalidConfig`], [`Error::Denied`], [`Error::Closed`].
     pub fn listen(&self, address: impl ToSocketAddrs) -> Result<Port> {
         self.port().listen(address)
     }
@@ -441,7 +441,7 @@ impl PortBuilder {
             return Err(Error::InvalidConfig { setting: "sasl.enabled.mechanisms", value: "PLAIN".into(), limit });
         }
         if self.encryption.knows_clients() && !self.encryption.is_on() {
-            let limit = "client certificates need TLS; configure `tls`".into();
+            let limit = "client certificates do not work without `tls`; configure it".into();
             return Err(Error::InvalidConfig { setting: "ssl.client.auth", value: "required".into(), limit });
         }
         Ok(())

@@ -92,7 +92,7 @@ pub(crate) struct Acked {
     pub(crate) expired: Vec<Answered>,
     /// Whether the acks brought the partition back below `max_in_flight`.
     pub(crate) has_made_room: bool,
-    /// Whether the caller should [commit](Line::commit) the group's offset.
+    /// Whether the caller should [commit](QueuePartition::commit) the group's offset.
     pub(crate) wants_commit: bool,
 }
 

@@ -71,7 +71,7 @@ impl Table {
     /// Opens the changelog and replays it.
     ///
     /// # Errors
-    /// As [`Journal::open`].
+    /// As [`Changelog::open`].
     pub(crate) fn open(registry: &Registry, queue: &str) -> Result<Self> {
         let mut rows = Rows::default();
         let journal = Journal::open(registry, &topic_of(registry, queue), |key, value| {

@@ -132,7 +132,7 @@ struct Opened(Mutex<Option<Arc<Ledger<Credentials>>>>);
 /// Returns the broker's credential store. Its topic is not created until the first write.
 ///
 /// # Errors
-/// As [`Ledger::open`]; [`Error::Closed`].
+/// As [`StateStore::open`]; [`Error::Closed`].
 pub(crate) fn ledger(broker: &Broker) -> Result<Arc<Ledger<Credentials>>> {
     broker.registry().home().check_open()?;
     let opened = broker.extension(Opened::default);
@@ -148,7 +148,7 @@ pub(crate) fn ledger(broker: &Broker) -> Result<Arc<Ledger<Credentials>>> {
 /// Returns `false` and changes nothing if `gone` is not empty and the user has none of those credentials.
 ///
 /// # Errors
-/// As [`Ledger::change`].
+/// As [`StateStore::change`].
 pub(crate) fn alter(broker: &Broker, name: &str, gone: &[ScramHash], new: Vec<Credential>) -> Result<bool> {
     let mut is_done = true;
     ledger(broker)?.change(|credentials| {
