@@ -1,12 +1,12 @@
-//! The broker's time of the append, for segments whose record timestamps cannot be used to age them (F-14).
+//! Append times of the segments whose age cannot be derived from their record timestamps (F-14).
 //!
 //! A record may have no timestamp (a negative one), or one far in the future, such as microseconds instead of
 //! milliseconds. By its timestamp the first would expire at once, and the second would block retention for ever. Both age
 //! from their append instead. Other segments have no entry here, and most logs have no file.
 //!
-//! Entries are keyed by offsets, not by files, so they stay valid when compaction or a repair rewrites segments. They are
-//! saved by the housekeeper and when the log closes. If a crash loses an entry, a later time takes its place: the start
-//! of the broker that finds the records. So such a segment is deleted late, not early.
+//! Entries are keyed by offsets, not by files, so they stay valid when compaction or a repair rewrites segments. They
+//! are saved by periodic maintenance and when the log closes. If a crash loses an entry, the time of the next broker
+//! start is used instead. So such a segment is deleted late, not early.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,18 +23,18 @@ const FILE: &str = "append-times";
 const FILE_NEW: &str = "append-times.new";
 const FIRST_LINE: &str = "headwater append-times 1\n";
 
-/// A batch whose latest timestamp is more recent than this is not searched for records without one: they expire at most
-/// so much earlier than by their append.
+/// The age below which a batch, judged by its largest timestamp, is not searched for records without a timestamp. Such
+/// records then expire at most this much too early.
 const RECENT_MS: i64 = 60_000;
 
-/// When the records of one segment were appended.
+/// The times at which the records of one segment were appended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Entry {
     /// The offset up to which `last` is known to hold.
     end: Offset,
-    /// The first append that needed an entry.
+    /// The time of the first append that needed an entry.
     first: Timestamp,
-    /// The latest append.
+    /// The time of the latest append.
     last: Timestamp,
 }
 
@@ -45,17 +45,17 @@ impl Entry {
     }
 }
 
-/// Entries by the base offset that their segment had.
+/// Append times, keyed by the base offset that the segment had when they were recorded.
 type Entries = BTreeMap<Offset, Entry>;
 
 /// The append times of one log.
 #[derive(Debug, Default)]
 pub(crate) struct AppendTimes {
-    /// Never held during I/O.
+    /// The current entries. The lock is never held during I/O.
     entries: Mutex<Entries>,
-    /// The end of the log when it was opened, and a time by which all of that had been appended.
+    /// The log end offset at open, and a time by which all records before that offset had been appended.
     inherited: Mutex<(Offset, Timestamp)>,
-    /// What the file holds. Held while the file is written.
+    /// The entries that the file holds. The lock is held while the file is written.
     saved: Mutex<Entries>,
 }
 
@@ -63,7 +63,7 @@ impl AppendTimes {
     /// Reads the file of a log that ends at `log_end`. A file that cannot be read counts as missing.
     pub(crate) fn load(&self, spec: &LogSpec, log_end: Offset) {
         let Some(saved) = spec.fs.read(&spec.dir.join(FILE)).ok().and_then(|bytes| parse(&bytes)) else { return };
-        // The offsets of a truncated log are assigned again, to records that these entries know nothing of.
+        // Offsets past a truncation are reused for new records, to which the old entries do not apply.
         *self.entries.lock() = up_to(&saved, log_end);
         *self.saved.lock() = saved;
     }
@@ -88,7 +88,7 @@ impl AppendTimes {
 
 /// Returns whether a batch that is appended at `now` has to age from its append.
 pub(crate) fn needs_append_time(spec: &LogSpec, batch: &[u8], max_timestamp: Timestamp, now: Timestamp) -> bool {
-    // Of a compressed batch only the first timestamp can be seen.
+    // In a compressed batch, only the first timestamp is readable.
     let has_negative = |batch: BatchView<'_>| {
         batch.header().base_timestamp.0 < 0
             || batch.records().map_while(Result::ok).any(|record| record.timestamp.0 < 0)
@@ -132,7 +132,8 @@ impl Log {
         self.segments.append_times().within(segment.base_offset()..segment.end_offset()).is_some()
     }
 
-    /// Notes that everything that the log held when it was opened is older than `started`, the start of the broker.
+    /// Records that all records present when the log was opened were appended before `started`, the broker's start
+    /// time.
     pub(crate) fn inherit_before(&self, started: Timestamp) {
         *self.segments.append_times().inherited.lock() = (self.report.end_offset, started);
     }
@@ -152,7 +153,7 @@ impl Log {
                 let base = if (1..bases.len()).contains(&next) { bases[next - 1] } else { base };
                 entries.entry(base).and_modify(|earlier| *earlier = earlier.followed_by(entry)).or_insert(entry);
             }
-            // After a power cut, other records get the offsets that were not durable.
+            // Save only durable offsets, because a power loss reassigns the others to new records.
             up_to(&entries, self.flush.durable())
         };
         if *saved != durable && self.write_append_times(&durable).is_ok() {
@@ -171,7 +172,7 @@ impl Log {
     }
 }
 
-/// Returns what the entries say about offsets below `end`.
+/// Returns the entries restricted to offsets below `end`.
 fn up_to(entries: &Entries, end: Offset) -> Entries {
     entries.range(..end).map(|(base, entry)| (*base, Entry { end: entry.end.min(end), ..*entry })).collect()
 }

@@ -1,4 +1,5 @@
-//! One reader's place in a log: batch after batch, checked, borrowed from the map, or from what another host has sent.
+//! A reader's position in a log. A cursor returns verified batches in order, borrowed from a mapped segment or received
+//! from another node.
 
 use std::ops::Range;
 use std::path::Path;
@@ -15,43 +16,44 @@ use crate::storage::file_name::FileName;
 use crate::storage::frame::HEAD_LEN;
 use crate::storage::segment::{FIRST_FRAME, Found, Segment};
 
-/// A place in a log.
+/// A read position in a log.
 #[derive(Debug)]
 pub(crate) struct Cursor {
     log: Arc<Log>,
     next: Offset,
-    /// Other hosts have the log up to here: below it a replica that is behind is waited for.
+    /// The offset up to which the log is known to exist on other nodes. Up to this offset, the cursor waits for a
+    /// lagging replica instead of reporting an offset out of range.
     resumed_at: Offset,
-    /// The segment of `next` and where to go on in it; `None` after a seek.
+    /// The segment that contains `next` and the byte position to continue at. `None` after a seek.
     place: Option<(Arc<Segment>, u64)>,
-    /// Of a log that only other hosts have; `None` until the first read, and after a seek.
+    /// The prefetching reader of a proxy log. `None` until the first read, and after a seek.
     reader: Option<Reader>,
     skipped: Vec<Damage>,
-    /// The segment whose repair it has waited for last.
+    /// The segment whose repair the cursor last had to wait for.
     awaited: Option<Suspect>,
 }
 
-/// A batch that was found whole, bound to where it lies, which stays for as long.
+/// A verified batch. It keeps the segment mapping or buffer that holds its bytes alive.
 #[derive(Clone, Debug)]
 pub(crate) struct Fetched {
     body: Body,
     offsets: Range<Offset>,
     is_compressed: bool,
-    /// The batch with its records uncompressed, once somebody has asked for it.
+    /// The decompressed batch, once `inflate` has been called.
     plain: Option<Arc<Vec<u8>>>,
 }
 
-/// Where a batch lies.
+/// The storage that holds a batch's bytes.
 #[derive(Clone, Debug)]
 enum Body {
-    /// In a segment, which stays mapped.
+    /// A byte range of a segment, which stays mapped.
     Mapped(Arc<Segment>, Range<u64>),
-    /// In memory, as another host has sent it.
+    /// A buffer received from another node.
     Received(Arc<Vec<u8>>),
 }
 
 impl Fetched {
-    /// The batch's bytes: as they lie in the log, or uncompressed after [`inflate`](Self::inflate).
+    /// Returns the batch's bytes as stored in the log, or decompressed after [`inflate`](Self::inflate).
     pub(crate) fn bytes(&self) -> &[u8] {
         match &self.plain {
             None => match &self.body {
@@ -62,11 +64,11 @@ impl Fetched {
         }
     }
 
-    /// Sees to it that the records can be read: those that a client has compressed are inflated, into memory that lives
-    /// as long as this and its clones.
+    /// Decompresses the batch if it is compressed, so that its records can be read. Later clones of this value share
+    /// the decompressed buffer.
     ///
     /// # Errors
-    /// As [`compression::inflate`].
+    /// The errors of [`compression::inflate`].
     #[inline]
     pub(crate) fn inflate(&mut self) -> Result<(), BatchError> {
         if self.is_compressed && self.plain.is_none() {
@@ -75,31 +77,33 @@ impl Fetched {
         Ok(())
     }
 
-    /// The batch.
+    /// Returns a parsed view of the batch.
     ///
     /// # Errors
-    /// None that was not found when it was fetched: bytes below the committed end do not change.
+    /// Fails if the batch cannot be parsed. That should not happen, because it was parsed when it was fetched and
+    /// appended bytes never change.
     pub(crate) fn batch(&self) -> Result<BatchView<'_>> {
         BatchView::parse(self.bytes())
             .map_err(|error| Error::Unsupported { what: format!("{}: {error}", self.path().display()) })
     }
 
-    /// The first offset of the batch.
+    /// Returns the first offset of the batch.
     pub(crate) fn base_offset(&self) -> Offset {
         self.offsets.start
     }
 
-    /// The offset behind the batch.
+    /// Returns the offset after the batch.
     pub(crate) fn end_offset(&self) -> Offset {
         self.offsets.end
     }
 
-    /// Length of the batch in bytes, as [`bytes`](Self::bytes) has it.
+    /// Returns the length of [`bytes`](Self::bytes).
     pub(crate) fn len(&self) -> usize {
         self.bytes().len()
     }
 
-    /// What is committed of its segment by now, to be lent to whoever writes the batch elsewhere.
+    /// Returns a handle to the bytes appended to this batch's segment so far, so that the batch can be sent without
+    /// copying. For a received batch, the handle covers only that batch.
     pub(crate) fn committed(&self) -> Committed {
         match &self.body {
             Body::Mapped(segment, _) => Committed(Body::Mapped(Arc::clone(segment), 0..segment.committed())),
@@ -107,7 +111,7 @@ impl Fetched {
         }
     }
 
-    /// Where the batch lies in there, if it does.
+    /// Returns the batch's byte range within `committed`, or `None` if `committed` does not contain the batch.
     pub(crate) fn range_in(&self, committed: &Committed) -> Option<Range<usize>> {
         match (&self.body, &committed.0) {
             (Body::Mapped(segment, bytes), Body::Mapped(lent, committed)) => {
@@ -119,11 +123,11 @@ impl Fetched {
         }
     }
 
-    /// The file that it lies in; of another host's nothing is known.
+    /// Returns the path of the batch's segment file, or a placeholder if the batch came from another node.
     pub(crate) fn path(&self) -> &Path {
         match &self.body {
             Body::Mapped(segment, _) => segment.path(),
-            Body::Received(_) => Path::new("another host's log"),
+            Body::Received(_) => Path::new("another node's log"),
         }
     }
 
@@ -135,8 +139,7 @@ impl Fetched {
     }
 }
 
-/// The bytes of a segment from its beginning to what was committed at some time: they change no more, and stay mapped
-/// for as long as this lives. Or a batch that another host has sent.
+/// An immutable prefix of a segment, which stays mapped while this value lives, or a batch received from another node.
 #[derive(Debug)]
 pub(crate) struct Committed(Body);
 
@@ -150,12 +153,12 @@ impl AsRef<[u8]> for Committed {
 }
 
 impl Cursor {
-    /// A cursor before the record at `offset`.
+    /// Creates a cursor whose next read starts at `offset`.
     pub(crate) fn new(log: Arc<Log>, offset: Offset) -> Self {
         Self { log, next: offset, resumed_at: 0, place: None, reader: None, skipped: Vec::new(), awaited: None }
     }
 
-    /// A cursor before the frame at `position`, one that the segment's index named.
+    /// Creates a cursor at the frame at byte `position` of `segment`. The position must come from the segment's index.
     pub(crate) fn at_position(log: Arc<Log>, segment: &Arc<Segment>, position: u64) -> Self {
         let next = match segment.at(position) {
             Found::Batch { batch, .. } => batch.header().base_offset,
@@ -166,47 +169,51 @@ impl Cursor {
         Self { place: Some((Arc::clone(segment), position)), ..Self::new(log, next) }
     }
 
-    /// Says that somebody has read up to the position before. If that was on another host, this one may not be as far yet.
+    /// Marks the current position as one that an earlier reader has reached. That reader may have used another node, so
+    /// the cursor waits if this replica lags behind the position.
     pub(crate) fn resume(&mut self) {
         if self.log.is_replica() {
             self.resumed_at = self.next;
         }
     }
 
-    /// Goes to another offset. Whether it is in the log shows at the next read.
+    /// Moves the cursor to `offset`. The next read checks whether the offset is in range.
     pub(crate) fn seek(&mut self, offset: Offset) {
         if offset != self.next {
             (self.next, self.place, self.reader, self.awaited) = (offset, None, None, None);
         }
     }
 
-    /// The next offset that it looks for. Behind the last batch that it gave where compaction has left nothing between.
+    /// Returns the next offset to read. This can be past the end of the last returned batch if compaction has left a
+    /// gap.
     pub(crate) fn position(&self) -> Offset {
         self.next
     }
 
-    /// Of a log that only other hosts have: whether a read would find something, or has to be made for anything to come.
+    /// Returns whether the reader of a proxy log should read now: data or an error has arrived, or a read is needed to
+    /// start the prefetching.
     pub(crate) fn has_received(&self) -> bool {
         self.log.is_superseded() || self.reader.as_ref().is_none_or(Reader::has_news)
     }
 
-    /// Damage that was passed over since the last call.
+    /// Returns the corrupt ranges that were skipped since the last call.
     pub(crate) fn take_skipped(&mut self) -> Vec<Damage> {
         std::mem::take(&mut self.skipped)
     }
 
-    /// The next batch that ends behind the position and begins below `visible`; `None` if there is none yet. The
-    /// first may begin before the position: a batch is read whole. Where compaction has been, offsets may be missing
-    /// before a batch and in it, and a batch may have no records at all.
+    /// Returns the next batch that ends after the position and starts below `visible`, or `None` if there is none yet.
+    ///
+    /// Batches are returned whole, so the first one may start before the position. In a compacted log, offsets may be
+    /// missing before and inside a batch, and a batch may have no records.
     ///
     /// # Errors
-    /// [`Error::OffsetOutOfRange`] if the position is not in the log; [`Error::Damaged`], with the position left
-    /// where the damage begins, unless the broker was told to pass over it; [`Error::Io`]. Of a log that only other hosts
-    /// have, [`Error::Timeout`] if none of them answers.
+    /// [`Error::OffsetOutOfRange`] if the position is not in the log. [`Error::Damaged`] unless the policy is to skip
+    /// corruption; the position then stays at the start of the corrupt range. [`Error::Io`] if a segment cannot be
+    /// opened. [`Error::Timeout`] if the log is a proxy and no replica responds.
     pub(crate) fn next(&mut self, visible: Offset) -> Result<Option<Fetched>> {
         if !self.log.is_superseded() {
             match self.read(visible) {
-                // Its files went meanwhile.
+                // The log was replaced during the read, and its files were removed.
                 Err(_) if self.log.is_superseded() => {}
                 read => return read,
             }
@@ -223,13 +230,14 @@ impl Cursor {
             if self.next < self.log.start() || self.next > self.log.known_end().max(self.resumed_at) {
                 return Err(self.out_of_range());
             }
-            // Beyond what is visible, but in the log: a failed sync has hidden what may not be on the disk.
+            // The position is in the log but not visible, for example because a failed fsync has hidden the unsynced
+            // records.
             if self.next >= visible {
                 return Ok(None);
             }
             let Some((segment, position)) = self.locate()? else { continue };
             let segment_end = segment.end_offset();
-            // All its records were read. Whether its seal has reached the disk is nobody's loss.
+            // All records of this segment were read. A missing seal loses no records, so it is ignored.
             if self.next >= segment_end {
                 continue;
             }
@@ -237,13 +245,14 @@ impl Cursor {
                 Found::Batch { batch, end } => {
                     let header = batch.header();
                     let offsets = header.base_offset..header.end_offset();
-                    // A compacted segment has no frame missing without a hole, so what is not there was let go.
+                    // In a compacted segment, a gap in the offsets is the work of compaction: a lost frame would show
+                    // as a corrupt range.
                     if offsets.start > self.next && segment.compacted().is_none() {
                         self.place = Some((Arc::clone(&segment), position));
                         self.pass_over(segment.path(), position, offsets.start, "offsets are missing")?;
                         continue;
                     }
-                    // A gap that compaction has left reaches to the end of what is visible.
+                    // A gap left by compaction extends to the high watermark.
                     if offsets.start >= visible {
                         (self.next, self.place) = (visible, Some((segment, position)));
                         return Ok(None);
@@ -264,7 +273,7 @@ impl Cursor {
                     }));
                 }
                 Found::End => self.leave(&segment)?,
-                // Before the position: passed already, or none of this reader's business.
+                // The corrupt range precedes the position, so it does not affect this reader.
                 Found::Hole(hole) if hole.resume_offset.is_some_and(|offset| offset <= self.next) => {
                     self.place = Some((segment, hole.resume));
                 }
@@ -278,7 +287,8 @@ impl Cursor {
         }
     }
 
-    /// As [`next`](Self::next), for who waits for the partition's news: what is being repaired is not there yet.
+    /// Returns the next batch like [`next`](Self::next), but returns `None` instead of an error at a segment that is
+    /// being repaired. The caller should then wait for the partition's next notification.
     #[inline]
     pub(crate) fn next_when_repaired(&mut self, visible: Offset) -> Result<Option<Fetched>> {
         if self.awaits_repair() {
@@ -289,12 +299,13 @@ impl Cursor {
         if self.awaited.is_some() { Ok(None) } else { found }
     }
 
-    /// Whether that has stopped before damage which is still being repaired.
+    /// Returns whether the cursor has stopped at a corrupt range that is still being repaired.
     pub(crate) fn awaits_repair(&self) -> bool {
         self.awaited.is_some_and(|suspect| self.log.spec.workers.suspects.is_awaited(suspect))
     }
 
-    /// As [`next`](Self::next), but it waits for a repair, as a thread.
+    /// Returns the next batch like [`next`](Self::next), but blocks until `deadline` for the repair of a corrupt
+    /// segment.
     pub(crate) fn next_by(&mut self, visible: Offset, deadline: Deadline) -> Result<Option<Fetched>> {
         loop {
             let found = self.next_when_repaired(visible);
@@ -305,7 +316,7 @@ impl Cursor {
         }
     }
 
-    /// The segment and byte to go on at. `None`: a segment that cannot be opened was passed over.
+    /// Returns the segment and byte position to read next, or `None` if a corrupt segment was skipped.
     fn locate(&mut self) -> Result<Option<(Arc<Segment>, u64)>> {
         if let Some(place) = self.place.take() {
             return Ok(Some(place));
@@ -316,7 +327,7 @@ impl Cursor {
                 let position = if is_first { FIRST_FRAME } else { segment.position_before(self.next) };
                 Ok(Some((segment, position)))
             }
-            // The start of the log has moved since it was looked at, and nothing is amiss.
+            // Retention deleted the segment after the range check. This is not corruption.
             Err(_) if self.next < self.log.start() => Err(self.out_of_range()),
             Err(Error::Damaged(damage)) => {
                 self.log.alert_corruption(&damage);
@@ -333,14 +344,14 @@ impl Cursor {
         }
     }
 
-    /// The segment has no more: on to the one behind it.
+    /// Moves the cursor from the end of `segment` to the next segment, and checks for a missing file in between.
     fn leave(&mut self, segment: &Arc<Segment>) -> Result<()> {
         let end = segment.end_offset();
         if let Some(compacted) = segment.compacted() {
             self.next = self.next.max(compacted.end_offset);
         }
         if end > self.next {
-            // It was sealed here, so the next offset began a segment of its own.
+            // The segment was sealed at this offset, so another segment started here and its file is missing.
             let missing = FileName::Segment(self.next).path(&self.log.spec.dir);
             self.pass_over(&missing, 0, end, "the file is missing")?;
         }
@@ -352,7 +363,7 @@ impl Cursor {
         self.log.passes_over_damage()
     }
 
-    /// Meets damage as the broker was told to: goes on behind it, or says it.
+    /// Applies the corruption policy to the range from the position to `to`: skips the range or returns an error.
     fn pass_over(&mut self, path: &Path, position: u64, to: Offset, reason: &'static str) -> Result<()> {
         let damage = Damage {
             partition: self.log.partition().clone(),
@@ -366,7 +377,7 @@ impl Cursor {
         if !self.passes_over() {
             if self.log.is_replica() {
                 self.log.report_damage(self.next);
-                // The next read may find another file.
+                // The repair may replace the file before the next read.
                 self.place = None;
             }
             return Err(Error::Damaged(Arc::new(damage)));
@@ -389,17 +400,17 @@ impl Cursor {
     }
 }
 
-/// The next batch of a log that only other hosts have, if it has come.
+/// Returns the next batch of a proxy log, if it has arrived.
 fn receive(remote: &Arc<Remote>, reader: &mut Option<Reader>, next: &mut Offset) -> Result<Option<Fetched>> {
     let taken = reader.get_or_insert_with(|| remote.read_from(*next)).take();
-    // After an error the next read begins anew.
+    // After an error, the next read restarts the prefetching.
     let taken = taken.inspect_err(|_| *reader = None)?;
     Ok(match taken {
         Ok(Received { bytes, offsets, is_compressed }) => {
             *next = offsets.end;
             Some(Fetched { body: Body::Received(bytes), offsets, is_compressed, plain: None })
         }
-        // Compaction may have left nothing up to there.
+        // Compaction may have removed all records before that offset.
         Err(awaited) => {
             *next = awaited.max(*next);
             None
@@ -413,7 +424,7 @@ mod tests {
     use crate::common::config::{OnDamage, TopicConfig};
     use crate::log::LogSpec;
 
-    /// A log with three segments of one record each.
+    /// Returns a log with three segments of one record each.
     fn log(on_damage: OnDamage) -> Arc<Log> {
         let config =
             TopicConfig { segment_bytes: 64 << 10, segment_age: std::time::Duration::ZERO, ..Default::default() };
@@ -426,13 +437,13 @@ mod tests {
     }
 
     #[test]
-    fn who_misses_a_segment_that_has_just_been_let_go_is_told_of_the_start_and_not_of_damage() {
+    fn concurrently_deleted_segment_is_out_of_range_not_corrupt() {
         for on_damage in [OnDamage::Refuse, OnDamage::Skip] {
             let log = log(on_damage);
             let mut cursor = Cursor::new(Arc::clone(&log), 0);
-            // Between the look at the start and the look for the segment.
-            log.delete_before(2).expect("let go");
-            let told = cursor.locate().expect_err("it is gone");
+            // Simulate a deletion between the range check and the segment lookup.
+            log.delete_before(2).expect("deleted");
+            let told = cursor.locate().expect_err("the segment was deleted");
             assert!(matches!(told, Error::OffsetOutOfRange { offset: 0, first: 2, end: 3, .. }), "{told}");
             assert!(cursor.take_skipped().is_empty());
         }

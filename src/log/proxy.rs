@@ -1,7 +1,8 @@
-//! A log that only other hosts have: how it stood when they were last heard, and what they send ahead of its readers.
+//! A read-through proxy for a partition that is stored only on other nodes.
 //!
-//! A reader takes what has come and never waits for another host. A [`Source`] fetches for it, and stops where enough lies
-//! ready: so a reader that is slow takes no more memory than one that is not.
+//! The proxy caches the last known offsets of the log and prefetches batches for each reader. A reader takes the
+//! batches that have arrived and never blocks on another node. A [`RemoteFetcher`] fills the reader's buffer and pauses
+//! when the buffer is full (backpressure), so a slow reader uses no more memory than a fast one.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -16,28 +17,28 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::ring::Notify;
 
-/// Those who have the log.
+/// The interface for reading a log from the nodes that store it.
 pub(crate) trait Source: Send + Sync + fmt::Debug {
-    /// So many bytes may lie ready for a reader before it is sent more.
+    /// Returns the number of buffered bytes per reader at which prefetching pauses.
     fn read_ahead(&self) -> usize;
 
-    /// Has what comes next fetched for a reader, until that has left. It does not wait.
+    /// Starts filling `feed` in the background until its reader is dropped. Does not block.
     fn feed(&self, feed: Arc<Feed>);
 
-    /// The offset that `start` is now. Waits for another host.
+    /// Resolves the start position `start` to an offset. Blocks on an RPC to a replica.
     ///
     /// # Errors
-    /// As [`Log::offset_of`](crate::log::Log::offset_of), and [`Error::Timeout`] if none of them answers.
+    /// The errors of [`Log::offset_of`](crate::log::Log::offset_of), or [`Error::Timeout`] if no replica responds.
     fn offset_of(&self, start: Start) -> Result<Told<Offset>>;
 
-    /// When the first record from an offset on was created, if there is one. Waits for another host.
+    /// Returns the timestamp of the first record at or after `from`, if there is one. Blocks on an RPC to a replica.
     ///
     /// # Errors
-    /// As [`offset_of`](Self::offset_of).
+    /// The errors of [`offset_of`](Self::offset_of).
     fn time_of_next(&self, from: Offset) -> Result<Told<Option<Timestamp>>>;
 }
 
-/// An answer, and from where to where the log went then.
+/// A replica's response, together with the offset range of its log at that time.
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct Told<T> {
@@ -45,16 +46,16 @@ pub(crate) struct Told<T> {
     pub(crate) answer: T,
 }
 
-/// What is known here of a log that others have.
+/// The local proxy for a log that is stored on other nodes.
 #[derive(Debug)]
 pub(crate) struct Remote {
     source: Arc<dyn Source>,
-    /// As the source says.
+    /// The prefetch limit per reader in bytes, cached from the fetcher.
     ahead: usize,
-    /// Both as last heard; they never go back.
+    /// The last known log start offset. Neither `start` nor `end` ever decreases.
     start: AtomicU64,
     end: AtomicU64,
-    /// For readers, when something has come.
+    /// Wakes readers when batches or an error have arrived.
     news: Arc<Notify>,
 }
 
@@ -63,47 +64,47 @@ impl Remote {
         Self { ahead: source.read_ahead(), source, start: AtomicU64::new(0), end: AtomicU64::new(0), news }
     }
 
-    /// Where the log began when somebody last said so.
+    /// Returns the last log start offset that a replica reported.
     pub(crate) fn start(&self) -> Offset {
-        // Relaxed: the records are not here, so that nothing has to be seen with it. The same for those below.
+        // Relaxed: the offset publishes no local data.
         self.start.load(Ordering::Relaxed)
     }
 
-    /// Where it ended then.
+    /// Returns the last log end offset that a replica reported.
     pub(crate) fn end(&self) -> Offset {
-        // Relaxed: as above.
+        // Relaxed: the offset publishes no local data.
         self.end.load(Ordering::Relaxed)
     }
 
-    /// Notes that the log goes so far at least.
+    /// Advances the cached start and end offsets to at least those of `log`.
     pub(crate) fn note(&self, log: Range<Offset>) {
-        // Relaxed: as above.
+        // Relaxed: the offset publishes no local data.
         self.start.fetch_max(log.start, Ordering::Relaxed);
-        // Relaxed: as above.
+        // Relaxed: the offset publishes no local data.
         self.end.fetch_max(log.end, Ordering::Relaxed);
     }
 
-    /// As [`Source::offset_of`].
+    /// Resolves the start position `start` by asking a replica, and updates the cached offsets.
     ///
     /// # Errors
-    /// As there.
+    /// The errors of [`RemoteFetcher::offset_of`].
     pub(crate) fn offset_of(&self, start: Start) -> Result<Offset> {
         let Told { log, answer } = self.source.offset_of(start)?;
         self.note(log);
         Ok(answer)
     }
 
-    /// As [`Source::time_of_next`].
+    /// Asks a replica for the timestamp of the first record at or after `from`, and updates the cached offsets.
     ///
     /// # Errors
-    /// As there.
+    /// The errors of [`RemoteFetcher::time_of_next`].
     pub(crate) fn time_of_next(&self, from: Offset) -> Result<Option<Timestamp>> {
         let Told { log, answer } = self.source.time_of_next(from)?;
         self.note(log);
         Ok(answer)
     }
 
-    /// Has the log read from an offset on.
+    /// Starts prefetching at offset `next` and returns the reader of the fetched batches.
     pub(crate) fn read_from(self: &Arc<Self>, next: Offset) -> Reader {
         let state = State { next, ready: VecDeque::new(), bytes: 0, failure: None, has_left: false };
         let feed = Arc::new(Feed { remote: Arc::clone(self), state: Mutex::new(state), calls: Notify::new() });
@@ -112,7 +113,7 @@ impl Remote {
     }
 }
 
-/// A batch that another host has sent, whole.
+/// A batch that was received from another node and has passed its checksum.
 #[derive(Clone, Debug)]
 pub(crate) struct Received {
     pub(crate) bytes: Arc<Vec<u8>>,
@@ -121,10 +122,10 @@ pub(crate) struct Received {
 }
 
 impl Received {
-    /// Checks that a batch is what was written.
+    /// Parses a received batch and verifies its checksum.
     ///
     /// # Errors
-    /// Why it is not.
+    /// Fails if the batch is malformed or corrupt.
     pub(crate) fn check(bytes: Vec<u8>) -> Result<Self, BatchError> {
         let batch = BatchView::parse(&bytes)?;
         batch.verify()?;
@@ -135,41 +136,42 @@ impl Received {
     }
 }
 
-/// What lies ready for one reader. The two ends share it.
+/// The prefetched batches of one reader. The reader and the fetch task share the buffer.
 #[derive(Debug)]
 pub(crate) struct Feed {
     remote: Arc<Remote>,
     state: Mutex<State>,
-    /// For whoever fetches: there is room again, or no reader.
+    /// Wakes the fetch task when the buffer has capacity again or the reader is dropped.
     calls: Notify,
 }
 
 #[derive(Debug)]
 struct State {
-    /// What is to be fetched next.
+    /// The next offset to fetch.
     next: Offset,
     ready: VecDeque<Received>,
     bytes: usize,
-    /// Why nothing more comes. It is told behind what lies ready.
+    /// The error that ended the prefetching. The reader gets it after the buffered batches.
     failure: Option<Error>,
     has_left: bool,
 }
 
-/// The reader's end. When it is dropped nothing more is fetched.
+/// The reading end of a prefetch buffer. Dropping it stops the prefetching.
 #[derive(Debug)]
 pub(crate) struct Reader(Arc<Feed>);
 
 impl Reader {
-    /// Whether there is something to take, or to hear.
+    /// Returns whether a batch or an error is ready to be taken.
     pub(crate) fn has_news(&self) -> bool {
         let state = self.0.state.lock();
         !state.ready.is_empty() || state.failure.is_some()
     }
 
-    /// The next batch, or, where none lies ready, the offset that is being waited for.
+    /// Takes the next buffered batch. If the buffer is empty, returns `Ok(Err(offset))` with the offset that is being
+    /// fetched.
     ///
     /// # Errors
-    /// Why there will be none. Nothing comes after it.
+    /// Returns the error that ended the prefetching. No batch follows it.
     pub(crate) fn take(&self) -> Result<Result<Received, Offset>> {
         let mut state = self.0.state.lock();
         let Some(received) = state.ready.pop_front() else {
@@ -193,9 +195,10 @@ impl Drop for Reader {
     }
 }
 
-/// The end of whoever fetches.
+/// The methods that the fetch task uses.
 impl Feed {
-    /// Waits until there is room for more; from where on. `None` once nobody reads any more.
+    /// Waits until the buffer has capacity, and returns the next offset to fetch. Returns `None` once the reader is
+    /// dropped.
     pub(crate) async fn until_room(&self) -> Option<Offset> {
         let wanted = || {
             let state = self.state.lock();
@@ -205,22 +208,23 @@ impl Feed {
         self.calls.until(wanted).await
     }
 
-    /// Waits until nobody reads any more.
+    /// Waits until the reader is dropped.
     pub(crate) async fn until_left(&self) {
         self.calls.until(|| self.state.lock().has_left.then_some(())).await;
     }
 
-    /// How many bytes to ask for at once.
+    /// Returns the number of bytes to request in one fetch.
     pub(crate) fn ahead(&self) -> usize {
         self.remote.ahead
     }
 
-    /// Whether the log went on behind what was fetched, when somebody last said so.
+    /// Returns whether the last known log end offset is past the next offset to fetch.
     pub(crate) fn is_behind(&self) -> bool {
         self.state.lock().next < self.remote.end()
     }
 
-    /// Has the reader find what came: batches in order, up to `next`.
+    /// Adds fetched batches to the buffer and wakes the reader. `log` is the replica's offset range, and `next` is the
+    /// next offset to fetch.
     pub(crate) fn put(&self, log: Range<Offset>, next: Offset, batches: Vec<Received>) {
         self.remote.note(log);
         {
@@ -232,7 +236,7 @@ impl Feed {
         self.remote.news.notify_all();
     }
 
-    /// Nothing more comes. What was told first counts.
+    /// Ends the prefetching with `error` and wakes the reader. An earlier error takes precedence.
     pub(crate) fn fail(&self, error: Error) {
         self.state.lock().failure.get_or_insert(error);
         self.remote.news.notify_all();
@@ -241,7 +245,7 @@ impl Feed {
 
 #[cfg(test)]
 mod tests {
-    //! A reader that does not read, and memory that fills with what was sent to it.
+    //! Tests that a slow reader's prefetch buffer stays bounded.
 
     use super::*;
     use crate::batch::{BatchBuilder, patch};
@@ -250,7 +254,7 @@ mod tests {
     use std::pin::pin;
     use std::task::{Context, Poll, Waker};
 
-    /// Leaves everything to the test.
+    /// A fetcher that fetches nothing and hands the buffer to the test.
     #[derive(Debug, Default)]
     struct Idle(Mutex<Option<Arc<Feed>>>);
 
@@ -277,7 +281,7 @@ mod tests {
         batch.push(&Record::new(&[7; 100]), Timestamp(0)).expect("taken");
         let mut bytes = batch.take();
         patch(&mut bytes, base, 0);
-        Received::check(bytes).expect("it is whole")
+        Received::check(bytes).expect("the batch is intact")
     }
 
     fn now<T>(future: impl Future<Output = T>) -> Option<T> {
@@ -288,19 +292,19 @@ mod tests {
     }
 
     #[test]
-    fn whoever_does_not_read_is_sent_nothing_more_and_whoever_does_is() {
+    fn prefetch_pauses_when_full_and_resumes_after_read() {
         let source = Arc::new(Idle::default());
         let remote = Arc::new(Remote::new(Arc::clone(&source) as _, Arc::new(Notify::new())));
         let reader = remote.read_from(5);
-        let feed = source.0.lock().take().expect("it is fed");
+        let feed = source.0.lock().take().expect("prefetching has started");
         assert_eq!(now(feed.until_room()), Some(Some(5)));
         feed.put(0..9, 7, vec![batch(5), batch(6)]);
-        assert_eq!(now(feed.until_room()), None, "more than enough lies ready");
+        assert_eq!(now(feed.until_room()), None, "the buffer is full");
         assert_eq!(reader.take().expect("no failure").expect("a batch").offsets, 5..6);
         assert_eq!(now(feed.until_room()), Some(Some(7)));
         feed.fail(Error::Closed { what: "the broker" });
-        assert_eq!(reader.take().expect("first what lies ready").expect("a batch").offsets, 6..7);
-        reader.take().expect_err("it was told why there is no more");
+        assert_eq!(reader.take().expect("buffered batches precede the error").expect("a batch").offsets, 6..7);
+        reader.take().expect_err("the error follows the last batch");
         assert_eq!(now(feed.until_left()), None);
         drop(reader);
         assert_eq!((now(feed.until_left()), now(feed.until_room())), (Some(()), Some(None)));
@@ -308,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_that_was_changed_on_its_way_is_none() {
+    fn batch_corrupted_in_transit_is_rejected() {
         let bytes = Vec::clone(&batch(0).bytes);
         for at in 17..bytes.len() {
             let mut bytes = bytes.clone();

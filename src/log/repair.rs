@@ -1,8 +1,9 @@
-//! Writing a replica's damaged segment anew, from its own good batches and from those of other replicas.
+//! Repair of a replica's corrupt segment, which is rewritten from its intact batches and those of other replicas.
 //!
-//! Replicas have the same batches at the same offsets, but each has its own segments, and compacts when it likes. So what
-//! is lacking is asked for by offsets, and the new file is of compaction's kind, which may have gaps, and takes the old
-//! one's place in compaction's way (F-22). Nothing in it counts as clean: another replica may have kept more.
+//! All replicas have the same batches at the same offsets, but each rolls and compacts its segments independently.
+//! Missing data is therefore requested by offset. The new file uses the format of a compacted segment, which allows
+//! gaps, and replaces the old file with compaction's swap protocol (F-22). None of it is marked as clean, because the
+//! other replica may have compacted less.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,34 +17,35 @@ use crate::log::{Log, LogSpec};
 use crate::storage::compaction::Output;
 use crate::storage::file_name::FileName;
 
-/// What is written anew.
+/// The part of the log that a repair rewrites.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Extent {
-    /// The damaged segment.
+    /// Only the corrupt segment.
     Segment,
-    /// All sealed segments, as one.
+    /// All sealed segments, merged into one.
     AllSealed,
 }
 
-/// A file being written, and what it is to replace. Dropped, it leaves nothing.
+/// A repair in progress: the new file and the segments that it will replace. Dropping it deletes the unfinished file.
 pub(crate) struct Repair {
     log: Arc<Log>,
     paused: Paused,
-    /// Of the segments that it replaces; none where the log's first file is missing.
+    /// The base offsets of the segments to replace. Empty if the repair restores a missing first segment.
     bases: Vec<Offset>,
-    /// Its base offset, and the one behind it.
+    /// The offset range that the new segment covers.
     offsets: Range<Offset>,
-    /// Up to here it is written; 0 at first.
+    /// The offset up to which the new file is written, initially 0.
     written_to: Offset,
-    /// `None` before the first batch.
+    /// The new file, or `None` before the first batch.
     output: Option<Output>,
 }
 
 impl Log {
-    /// The first damage in the segment of `offset`, or in the first one if the log begins behind it.
+    /// Returns the first corrupt range in the segment of `offset`, or in the first segment if the log starts after
+    /// `offset`.
     ///
     /// # Errors
-    /// As a read.
+    /// Returns read errors other than corruption.
     pub(crate) fn find_damage(self: &Arc<Self>, offset: Offset) -> Result<Option<Arc<Damage>>> {
         let offsets = self.segment_around(offset.max(self.start()));
         let end = offsets.end.min(self.end());
@@ -58,26 +60,28 @@ impl Log {
         }
     }
 
-    /// Reads about so many bytes from an offset on, only so that damage is met. Where to go on; `None` at the end.
+    /// Reads about `bytes` bytes from offset `from` on to detect corruption. Returns the offset at which to continue,
+    /// or `None` at the end of the log.
     pub(crate) fn scrub(self: &Arc<Self>, from: Offset, bytes: usize) -> Option<Offset> {
         let (mut cursor, mut read) = (Cursor::new(Arc::clone(self), from.max(self.start())), 0);
         while read < bytes {
             match cursor.next(self.end()) {
                 Ok(fetched) => read += fetched?.len(),
                 Err(Error::OffsetOutOfRange { offset, first, .. }) if offset < first => return Some(first),
-                // Whoever repairs it reads the rest of the segment.
+                // Skip to the next segment. The repair reads the rest of this one.
                 Err(_) => return Some(self.segment_around(cursor.position()).end).filter(|end| *end < self.end()),
             }
         }
         Some(cursor.position())
     }
 
-    /// Whether `offset` lies in the last segment, which cannot be replaced.
+    /// Returns whether `offset` is in the active segment, which cannot be replaced.
     pub(crate) fn is_in_active_segment(&self, offset: Offset) -> bool {
         self.segment_around(offset).end == Offset::MAX
     }
 
-    /// The offsets of a segment, with those of files that are missing behind it; or of what is missing before the first.
+    /// Returns the offset range of the segment that covers `offset`, including any missing files that follow it. For an
+    /// offset before the first segment, returns the missing range at the log start.
     fn segment_around(&self, offset: Offset) -> Range<Offset> {
         let bases = self.segments.bases();
         let (before, behind) = bases.split_at(bases.partition_point(|base| *base <= offset));
@@ -86,13 +90,14 @@ impl Log {
 }
 
 impl Repair {
-    /// Begins to repair damage at `offset`. `None`: not now, since the log is being compacted or the segment is not sealed.
+    /// Starts repairing the corruption at `offset`. Returns `None` if the repair has to wait, because a compaction or
+    /// another repair is running or the segment is not sealed.
     ///
     /// # Errors
     /// [`Error::Fenced`], [`Error::Io`], [`Error::Closed`].
     pub(crate) fn begin(log: &Arc<Log>, offset: Offset, extent: Extent) -> Result<Option<Self>> {
         let Some(paused) = Paused::new(log)? else { return Ok(None) };
-        // What is written anew must lie before every recovery to come: one begins at a byte of a file.
+        // The recovery point is a byte position in a file, so only segments before it may be rewritten.
         log.flush.pass_sealed(log)?;
         let damaged = log.segment_around(offset);
         let Some(limit) = log.flush.recovery_segment().filter(|limit| damaged.end <= *limit) else { return Ok(None) };
@@ -105,20 +110,21 @@ impl Repair {
         Ok(Some(Self { log: Arc::clone(log), paused, bases, offsets, written_to: 0, output: None }))
     }
 
-    /// The offsets that are still to be written. What the log has let go of nobody need have.
+    /// Returns the offsets that remain to be written. Offsets below the log start are excluded.
     pub(crate) fn rest(&self) -> Range<Offset> {
         self.written_to.max(self.offsets.start).max(self.log.start())..self.offsets.end
     }
 
-    /// The file's size so far, in bytes.
+    /// Returns the current size of the new file in bytes.
     pub(crate) fn len(&self) -> u64 {
         self.output.as_ref().map_or(0, Output::len)
     }
 
-    /// Takes this replica's batches as far as they are good. The offsets that are lacking then; `None` at the end.
+    /// Copies this replica's own batches up to the next corrupt range. Returns that range, or `None` if the end was
+    /// reached.
     ///
     /// # Errors
-    /// [`Error::StorageFull`], and as a read.
+    /// [`Error::StorageFull`], or a read error other than corruption.
     pub(crate) fn keep_own(&mut self) -> Result<Option<Range<Offset>>> {
         let Range { start, end } = self.rest();
         let mut cursor = Cursor::new(Arc::clone(&self.log), start);
@@ -132,8 +138,9 @@ impl Repair {
         }
     }
 
-    /// Takes the next batch of another replica, as far as it lies before `until`; `None` says that there is none. Whether
-    /// it was taken: not if its checksum does not hold, or it does not fit in.
+    /// Adds another replica's next batch to fill the missing offsets before `until`. If `batch` is `None` or starts at
+    /// or after `until`, those offsets are treated as empty. Returns `false` if the batch fails its checksum or does
+    /// not fit the missing range.
     ///
     /// # Errors
     /// [`Error::StorageFull`], [`Error::Io`], [`Error::Closed`].
@@ -154,7 +161,7 @@ impl Repair {
         if header.base_offset >= self.written_to.max(self.offsets.start) && header.end_offset() <= until {
             self.put(batch)?;
         } else if header.records_count == 0 {
-            // A replica that came after a compaction has one empty batch for many that had gone.
+            // A replica that joined after a compaction has one empty batch in place of many removed ones.
             self.written_to = header.end_offset().min(until);
         } else {
             return Ok(false);
@@ -179,10 +186,11 @@ impl Repair {
         begun.map_err(|e| self.log.space_error("create", &FileName::Cleaned(base).path(dir), e, 0))
     }
 
-    /// Puts the damaged file aside, and the new one in its place. Whether it has: not if retention was there meanwhile.
+    /// Quarantines the corrupt file and swaps in the new one. Returns `false` if retention has deleted the old segments
+    /// in the meantime.
     ///
     /// # Errors
-    /// As [`take`](Self::take).
+    /// [`Error::StorageFull`], [`Error::Io`], [`Error::Closed`].
     pub(crate) fn finish(mut self, damage: &Damage) -> Result<bool> {
         let output = self.take_output()?;
         let (path, needed) = (output.path().to_path_buf(), output.len());

@@ -1,7 +1,7 @@
-//! One log in place of another: a partition of a cluster leaves this host, or comes to it, while it is read.
+//! Replacement of a log that is being read, when a partition moves to or from this cluster node.
 //!
-//! A log is local or [remote](crate::log::proxy) for its whole life. Where that changes it gets a successor, and
-//! [cursors](crate::log::Cursor) go on there at the same offset.
+//! A log is either local or a [proxy](crate::log::proxy) for its whole lifetime. When the partition moves, the log gets
+//! a successor, and [cursors](crate::log::Cursor) continue in the successor at the same offset.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::platform::fs::{Fs, Simulated};
 use crate::storage::file_name::CONTROL;
 
 impl Log {
-    /// The log that is read now: this one, or the last of its successors.
+    /// Returns the log that readers should use: this one, or the last in its chain of successors.
     #[inline]
     pub(crate) fn current(self: &Arc<Self>) -> &Arc<Self> {
         let mut log = self;
@@ -24,20 +24,21 @@ impl Log {
         log
     }
 
-    /// Whether another log is read in its place.
+    /// Returns whether this log has been replaced by a successor.
     pub(crate) fn is_superseded(&self) -> bool {
         self.successor.get().is_some()
     }
 
-    /// The furthest end that anybody on this host was told. For a moment that may be a remote predecessor's.
+    /// Returns the highest log end offset that any reader on this node may have seen. Just after the partition has
+    /// moved here, that can be the end offset of the preceding proxy.
     pub(crate) fn known_end(&self) -> Offset {
         self.end().max(self.predecessor.get().map_or(0, |remote| remote.end()))
     }
 
-    /// A log of the same partition that is read from other hosts, and has no files here.
+    /// Creates a proxy log for the same partition, which reads from other nodes and has no local files.
     ///
     /// # Errors
-    /// As [`open`](Self::open).
+    /// The errors of [`open`](Self::open).
     pub(crate) fn remote_twin(&self, remote: Remote) -> Result<Arc<Self>> {
         let (fs, dir) = (Simulated::memory(), std::path::PathBuf::from("/remote"));
         fs.create_dir(&dir).map_err(|e| Error::io("create", &dir, e))?;
@@ -46,23 +47,24 @@ impl Log {
         Ok(Self::open(spec)?.0)
     }
 
-    /// Has readers go on in another log, which nobody has read yet.
+    /// Redirects readers to `successor`, which must not have been read yet.
     pub(crate) fn give_way_to(&self, successor: Arc<Self>) {
         let is_unread = self.remote().is_none_or(|remote| successor.predecessor.set(Arc::clone(remote)).is_ok());
         assert!(
             is_unread && self.successor.set(successor).is_ok(),
-            "the logs of {} do not form a row",
+            "a log of {} already has a successor or predecessor",
             self.partition()
         );
     }
 
-    /// Ends this log and removes its files; gives an empty one in its directory. What is lent stays readable.
+    /// Shuts this log down, deletes its files, and opens an empty log in the same directory. Batches that readers still
+    /// hold stay readable.
     ///
     /// # Errors
-    /// [`Error::Io`], and as [`open`](Self::open). It may be tried again.
+    /// [`Error::Io`], or an error of [`open`](Self::open). The call can be retried.
     pub(crate) fn discard(&self) -> Result<(Arc<Self>, LogWriter)> {
         self.end_deleted();
-        // A file takes room as long as it is mapped, and this value stays.
+        // A deleted file keeps its disk space while it is mapped, and this `Log` outlives its files.
         self.flush.release_segments();
         self.segments.release_spares();
         let LogSpec { fs, dir, .. } = &self.spec;
@@ -70,7 +72,7 @@ impl Log {
         names.sort_unstable_by_key(|name| name == CONTROL);
         let sync = || fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e));
         for name in names {
-            // Last: while it is there, segments that are missing are missed.
+            // Remove the control file last: while it exists, recovery can detect that segments are missing.
             if name == CONTROL {
                 sync()?;
             }

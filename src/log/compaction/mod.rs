@@ -1,21 +1,20 @@
-//! Keeping only the last record of each key: what is due, in which order, and how the new files take the old ones'
-//! place.
+//! Log compaction, which keeps only the last record of each key.
 //!
-//! A run works on sealed segments before the recovery point, in passes. A pass learns the last offset of each key from
-//! the *dirty* segments (those that were not compacted up to their end) for as long as its memory lasts, then writes
-//! anew, from the log's start on, each segment of which something goes, several into one where they fit. How far a
-//! segment is clean stands in its header, so nothing else has to be remembered (F-22).
+//! A run processes the sealed segments before the recovery point in one or more passes. A pass first scans the *dirty*
+//! segments (those not yet compacted to their end) for the last offset of each key, until its offset map is full. Then
+//! it rewrites, from the log start on, every segment that loses records, and merges segments where they fit into one.
+//! Each segment's header records how far it is clean, so no separate checkpoint is needed (F-22).
 //!
-//! Old segments first: when a tombstone gets its date, everything of its key before it is gone, durably. A segment that
-//! cannot be read, or not by this build (compressed without the feature `compression`), is left as it is, and no
-//! tombstone or transaction marker behind it gets a date.
+//! Older segments are rewritten first. So when a tombstone gets its expiry time, all earlier records of its key are
+//! durably removed. A segment that is corrupt or that this build cannot read (compressed, without the feature
+//! `compression`) is skipped, and no later tombstone or transaction marker gets an expiry time.
 //!
-//! A run stops before the first segment with records of a transaction that has no marker yet ([`transactions`]). Aborted
-//! records are not learned, so they supersede nothing.
+//! A run stops before the first segment with records of a transaction that has no marker yet ([`transactions`]).
+//! Aborted records are not added to the offset map, so they supersede nothing.
 //!
-//! The new file is written beside the old ones and synced. Renamed to `.swap` it is the truth, also if everything ends
-//! here: recovery does the rest (`storage::recovery`). Then the list is changed, the files that it covers are removed,
-//! and last it gets the first one's name. Who reads an old segment keeps its map.
+//! The new file is written next to the old ones and fsynced. Renaming it to `.swap` is the commit point: after a crash,
+//! recovery completes the swap (`storage::recovery`). Then the segment list is updated, the replaced files are deleted,
+//! and finally the new file takes the name of the first one. Readers of an old segment keep their mapping.
 
 #[cfg(test)]
 mod tests;
@@ -42,30 +41,30 @@ use crate::storage::frame::HEAD_LEN;
 use crate::storage::offset_map::OffsetMap;
 use crate::storage::segment::{self, FIRST_FRAME, Found, Segment};
 
-/// After so many bytes whoever else wants the core has it. Where there are few, those who prepare and sync segments
-/// would else have to take the producer's.
+/// The number of bytes after which compaction yields the CPU. On a machine with few cores, the preallocation and flush
+/// threads would otherwise have to preempt the producer.
 const YIELD_BYTES: u64 = 64 << 10;
 
-/// When a log is compacted, and what with.
+/// The compaction policy of a log: its triggers and its memory limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Compaction {
-    /// Begin once so many percent of the sealed bytes are dirty.
+    /// The percentage of sealed bytes that must be dirty to trigger a compaction.
     pub(crate) min_dirty_percent: u8,
-    /// Leave segments with younger records alone.
+    /// The minimum age of a segment's newest record before the segment is compacted.
     pub(crate) min_lag: Duration,
-    /// Begin, however little is dirty, once a dirty segment starts with a record this old.
+    /// The age of a dirty segment's first record that triggers a compaction regardless of the dirty ratio.
     pub(crate) max_lag: Option<Duration>,
-    /// How long a tombstone stays after the first compaction that met it.
+    /// How long a tombstone is retained after the first compaction that processes it.
     pub(crate) delete_retention: Duration,
-    /// None goes, whatever its date: a replica that is behind may have the value, and would never hear of its end. The
-    /// same holds for transaction markers.
+    /// Whether expired tombstones and transaction markers must be kept. A lagging replica may still have the deleted
+    /// value or the open transaction, and would otherwise never learn how it ended.
     pub(crate) keeps_tombstones: bool,
-    /// For the keys of one pass, in bytes.
+    /// The memory limit of one pass's offset map, in bytes.
     pub(crate) memory_bytes: usize,
 }
 
 impl Compaction {
-    /// As the topic's settings say, with so many bytes for the keys of one pass.
+    /// Returns the policy from a topic's configuration, with `memory_bytes` for the offset map.
     pub(crate) fn of(config: &TopicConfig, memory_bytes: usize) -> Self {
         Self {
             min_dirty_percent: config.min_dirty_percent,
@@ -78,34 +77,36 @@ impl Compaction {
     }
 }
 
-/// What a compaction has done to one partition.
+/// The statistics of one compaction of a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Compacted {
-    /// Segments that were written anew.
+    /// The number of segments that were rewritten.
     pub(crate) segments_before: usize,
-    /// Segments that they became.
+    /// The number of segments that replaced the rewritten ones.
     pub(crate) segments_after: usize,
-    /// What the files took before, in bytes.
+    /// The size of the rewritten segments, in bytes.
     pub(crate) bytes_in: u64,
-    /// What they take now, in bytes.
+    /// The size of the new segments, in bytes.
     pub(crate) bytes_out: u64,
-    /// Records that went: superseded and aborted ones, and tombstones and transaction markers that were due.
+    /// The number of removed records: superseded and aborted records, and expired tombstones and transaction markers.
     pub(crate) records_removed: u64,
 }
 
-/// What a log remembers of its compactions.
+/// The compaction state of one log.
 #[derive(Debug, Default)]
 pub(crate) struct Compactor {
     is_abandoned: AtomicBool,
-    /// Held while a file gets or loses a name, so that none does once the directory is somebody else's. Guards only
-    /// that.
+    /// The lock held while a file is created, renamed or removed, so that `abandon` can rule out such changes once the
+    /// directory is released.
     names: Mutex<()>,
-    /// Held by the one who compacts, for as long as it takes. Nobody waits for it.
+    /// The state kept between compactions. A running compaction holds the lock throughout, and competing compactions
+    /// and repairs only try to take it.
     memory: Mutex<Memory>,
 }
 
 impl Compactor {
-    /// The directory is about to be somebody else's: no file of it is renamed or removed any more.
+    /// Stops compaction because the directory is about to be released. Once this returns, compaction renames or removes
+    /// no more files.
     pub(crate) fn abandon(&self) {
         // Release: pairs with the Acquire in `is_abandoned`.
         self.is_abandoned.store(true, Ordering::Release);
@@ -124,27 +125,29 @@ impl Compactor {
 
 #[derive(Debug, Default)]
 struct Memory {
-    /// By base offset, so that headers are read once a session.
+    /// Cached statistics by base offset, so that each segment header is read only once after opening.
     known: BTreeMap<Offset, Known>,
-    /// The last batch of each producer id, by base offset; `None` until the clean segments were asked.
+    /// The base offset of each producer ID's last batch. `None` until the clean segments have been scanned.
     producers: Option<HashMap<i64, Offset>>,
     transactions: TransactionScan,
-    /// Segments whose files could not get their names, kept so that they can be read until the next open.
+    /// New segments whose swap failed halfway. They stay mapped so that they can be read until the next open.
     stuck: Vec<Arc<Segment>>,
-    /// The names of the files may not be what they should be: nothing is compacted before the next open.
+    /// The error of a swap that failed halfway. File names may be inconsistent, so compaction is disabled until the log
+    /// is reopened.
     failure: Option<Error>,
-    /// A segment is being repaired.
+    /// Whether compaction is paused for a segment repair.
     is_paused: bool,
 }
 
-/// The right to replace segments of a log, which is not compacted meanwhile. No lock: a task holds it while it waits.
+/// A guard that pauses a log's compaction and grants the right to replace its segments. It holds no lock, so a task can
+/// keep it across an `await`.
 pub(crate) struct Paused(Arc<Log>);
 
 impl Paused {
-    /// `None` while somebody else is at it.
+    /// Pauses compaction of `log`. Returns `None` if a compaction or another repair is running.
     ///
     /// # Errors
-    /// Why files could not get their names before.
+    /// Returns the error of an earlier swap that failed halfway.
     pub(crate) fn new(log: &Arc<Log>) -> Result<Option<Self>> {
         let Some(mut memory) = log.compactor.memory.try_lock() else { return Ok(None) };
         memory.failure.clone().map_or(Ok(()), Err)?;
@@ -152,7 +155,8 @@ impl Paused {
         Ok((!was_paused).then(|| Self(Arc::clone(log))))
     }
 
-    /// Gives a whole file the place of those that it covers; whether they were still there.
+    /// Replaces the segments with base offsets `bases` by the finished `segment`. Returns `false` if they no longer
+    /// exist.
     pub(crate) fn swap(&self, bases: &[Offset], segment: Segment) -> Result<bool> {
         let mut memory = self.0.compactor.memory.lock();
         // The repaired segment may have the markers that were missing.
@@ -168,21 +172,21 @@ impl Drop for Paused {
     }
 }
 
-/// What is known of a sealed segment.
+/// Cached facts about a sealed segment.
 #[derive(Clone, Copy, Debug)]
 struct Known {
-    /// What its header says.
+    /// The compaction metadata from the segment's header, if it has been compacted.
     compacted: Option<segment::header::Compacted>,
-    /// What the file takes on the disk.
+    /// The file's size on disk in bytes.
     bytes: u64,
-    /// It cannot be read, or not by this release.
+    /// Whether compaction skips the segment because it is corrupt or this build cannot read it.
     is_left_alone: bool,
-    /// The timestamp of its first records, or [`AGE_UNKNOWN`].
+    /// The timestamp of the segment's first batch of records, or [`AGE_UNKNOWN`].
     first_time: Timestamp,
 }
 
-/// Stands for a timestamp that is missing or lies in the future. It exceeds any maximum lag: to compact early is allowed,
-/// to compact late is not.
+/// The placeholder for a timestamp that is missing or in the future. It exceeds any maximum compaction lag, because
+/// compacting early is allowed and compacting late is not.
 const AGE_UNKNOWN: Timestamp = Timestamp(i64::MIN);
 
 /// A sealed segment that may be compacted.
@@ -193,7 +197,8 @@ struct Source {
 }
 
 impl Source {
-    /// Up to where it is clean. A stub is a superseded record, so a segment that may have one is dirty from its start.
+    /// Returns the offset up to which the segment is clean. A stub is a superseded record, so a segment that may have
+    /// one is dirty from its start.
     fn clean_to(&self) -> Offset {
         let compacted = self.known.compacted.filter(|compacted| !compacted.may_have_stubs);
         compacted.map_or(self.offsets.start, |compacted| compacted.clean_to)
@@ -203,7 +208,7 @@ impl Source {
         self.known.compacted.is_some_and(|compacted| compacted.may_have_stubs)
     }
 
-    /// Returns whether compaction has written it, and has kept batches with a producer id.
+    /// Returns whether the segment was written by compaction and still has batches with a producer ID.
     fn has_producers(&self) -> bool {
         self.known.compacted.is_some_and(|compacted| compacted.has_producers)
     }
@@ -212,7 +217,7 @@ impl Source {
         !self.known.is_left_alone && self.clean_to() < self.offsets.end
     }
 
-    /// When the first of its tombstones or transaction markers may go.
+    /// Returns the time at which the segment's first tombstone or transaction marker expires.
     fn tombstones_go(&self) -> Timestamp {
         match self.known.compacted {
             Some(compacted) if !self.known.is_left_alone => compacted.tombstones_go,
@@ -221,11 +226,11 @@ impl Source {
     }
 }
 
-/// Why a walk over a segment ends early.
+/// The reason why the scan of a segment ends early.
 enum Stop {
-    /// It is to be left alone.
+    /// The segment cannot be read, and compaction must skip it.
     Unreadable,
-    /// All that was asked for was seen.
+    /// The callback needs no further batches.
     Enough,
     Failed(Error),
 }
@@ -243,14 +248,15 @@ impl From<Error> for Stop {
 }
 
 impl Log {
-    /// Compacts what is due; `None` if nothing is, or if somebody is at it.
+    /// Compacts the log if compaction is due. Returns `None` if no segment was rewritten, or if another compaction or a
+    /// repair is running.
     ///
-    /// It works on its caller's thread for as long as it takes, and stops within a batch when the log is
+    /// The work runs on the calling thread until it is done. It stops within one batch when the log is
     /// [abandoned](Self::abandon).
     ///
     /// # Errors
-    /// [`Error::StorageFull`] and [`Error::Io`]: nothing is lost, and what was done so far stays done.
-    /// [`Error::Closed`] if it was stopped.
+    /// [`Error::StorageFull`] or [`Error::Io`]: no records are lost, and completed swaps stay in effect.
+    /// [`Error::Closed`] if the compaction was stopped.
     pub(crate) fn compact(self: &Arc<Self>, policy: &Compaction, now: Timestamp) -> Result<Option<Compacted>> {
         let Some(mut memory) = self.compactor.memory.try_lock() else { return Ok(None) };
         if let Some(failure) = &memory.failure {
@@ -268,7 +274,7 @@ impl Log {
             return Ok(None);
         }
         let _compacting = span!(target: "headwater::log::compaction", "compact", partition = self.partition());
-        // What is written anew must lie before every recovery to come: one begins at a byte of a file.
+        // The recovery point is a byte position in a file, so it must be durably past every segment that is rewritten.
         self.flush.hold_recovery_point(self)?;
         run.all_passes(sources)?;
         event!(target: "headwater::log::compaction", INFO, "a partition was compacted", partition = self.partition(), records = run.done.records_removed);
@@ -276,41 +282,41 @@ impl Log {
     }
 }
 
-/// One call of [`Log::compact`].
+/// The state of one call of [`Log::compact`].
 struct Run<'a> {
     log: &'a Arc<Log>,
     policy: &'a Compaction,
     now: Timestamp,
-    /// Segments that end here or before are sealed and on the disk.
+    /// The offset up to which segments are sealed and fsynced, and may be compacted.
     limit: Offset,
     memory: &'a mut Memory,
     done: Compacted,
-    /// What part of the bytes of dirty segments stayed, lately.
+    /// The fraction of bytes that survived in the last rewritten dirty segment. It is used to estimate output sizes.
     kept: f64,
-    /// As [`Scratch::awaiting_marker`], before the segment that is being judged.
+    /// The value of [`Scratch::awaiting_marker`] at the start of the segment that is being filtered.
     awaiting_before: HashSet<i64>,
-    /// The same behind it, once it was walked to its end.
+    /// The value of [`Scratch::awaiting_marker`] at the end of the last fully scanned segment.
     awaiting_behind: HashSet<i64>,
     /// Retention has deleted a segment that was being rewritten, so the others of its group keep their superseded records.
     /// No later segment may be marked clean then, or its tombstones would expire before the values that they delete.
     is_overtaken: bool,
 }
 
-/// What a pass knows.
+/// The result of a pass's key scan: the last offset of each key.
 struct Lesson {
     last: OffsetMap,
-    /// It knows the keys up to here.
+    /// The offset up to which keys were scanned.
     known_to: Offset,
 }
 
-/// A file being written, and what it is to replace.
+/// An output file in progress, and the consecutive segments that it will replace.
 struct Group {
     output: Output,
     bases: Vec<Offset>,
     end: Offset,
     bytes_in: u64,
     removed: u64,
-    /// Whether it differs from what it replaces in more than its name.
+    /// Whether the output is worth swapping in, because it changes or merges its input segments.
     is_worth_it: bool,
 }
 
@@ -330,7 +336,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// The segments that may be compacted now.
+    /// Returns the segments that are eligible for compaction now.
     fn sources(&mut self) -> Result<Vec<Source>> {
         let pieces = self.log.segments.pieces();
         self.memory.known.retain(|base, _| pieces.binary_search_by_key(base, |piece| piece.base).is_ok());
@@ -393,7 +399,7 @@ impl<'a> Run<'a> {
         Timestamp(self.now.0.saturating_sub(i64::try_from(lag.as_millis()).unwrap_or(i64::MAX)))
     }
 
-    /// Tombstones of this date and before may go.
+    /// Returns the cutoff time: tombstones that expire at or before it may be removed.
     fn due_date(&self) -> Timestamp {
         if self.policy.keeps_tombstones { Timestamp(i64::MIN) } else { self.now }
     }
@@ -410,13 +416,13 @@ impl<'a> Run<'a> {
                 return Ok(sources);
             }
         }
-        // Expiry alone leaves the dirty part to the ratio. Otherwise every such run would set new dates, and so cause
-        // another run.
+        // If only tombstone expiry is due, leave the dirty part to the dirty ratio. Otherwise every such run would set
+        // new expiry times, and so cause another run.
         sources.truncate(clean);
         Ok(if self.has_expired(&sources) { sources } else { Vec::new() })
     }
 
-    /// Returns whether the segments behind the first `clean` ones are to be compacted.
+    /// Returns whether the segments after the first `clean` ones are due for compaction.
     fn is_dirty_part_due(&self, sources: &[Source], clean: usize) -> bool {
         let bytes = |dirty: bool| -> u64 {
             sources.iter().filter(|source| source.is_dirty() == dirty).map(|source| source.known.bytes).sum()
@@ -450,7 +456,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Reads these offsets for the last one of each key, as far as the memory goes.
+    /// Scans `offsets` for the last offset of each key, until the offset map is full.
     fn learn(&mut self, sources: &[Source], offsets: Range<Offset>) -> Result<Lesson> {
         let mut producers = match self.memory.producers.take() {
             Some(producers) => producers,
@@ -495,7 +501,7 @@ impl<'a> Run<'a> {
         Ok(lesson)
     }
 
-    /// Reads the clean segments that have batches with a producer id: once a session.
+    /// Scans the clean segments for the last batch of each producer ID. This runs once after the log is opened.
     fn ask_for_producers(&self, sources: &[Source]) -> Result<HashMap<i64, Offset>> {
         let mut producers = HashMap::new();
         for source in sources.iter().filter(|source| source.has_producers()) {
@@ -519,7 +525,7 @@ impl<'a> Run<'a> {
         self.memory.known.get(&source.offsets.start).is_none_or(|known| known.is_left_alone)
     }
 
-    /// Shows every batch of a segment, with its bytes. Whatever is not as it was written ends the walk.
+    /// Calls `visit` with every batch of a segment and its bytes. Any corruption ends the scan with `Stop::Unreadable`.
     fn walk(
         &self,
         source: &Source,
@@ -557,12 +563,12 @@ impl<'a> Run<'a> {
             }
         }
         segment.release_pages();
-        // Where the next segment does not follow something is missing, and is not to be covered up.
+        // If the next segment does not start where this one ends, records are missing. Compaction must not hide that.
         let end = segment.compacted().map_or(next, |compacted| compacted.end_offset);
         if end == source.offsets.end { Ok(()) } else { damaged() }
     }
 
-    /// Writes anew what changes.
+    /// Rewrites the segments that change as a result of the key scan.
     fn rewrite(&mut self, sources: &[Source], lesson: &Lesson) -> Result<()> {
         let producers = self.memory.producers.take().unwrap_or_default();
         let transactions = std::mem::take(&mut self.memory.transactions);
@@ -619,18 +625,19 @@ impl<'a> Run<'a> {
         self.finish(group, lesson)
     }
 
-    /// Whether a segment has to be written anew. Reads a clean one as far as to the first record that goes.
+    /// Returns whether a segment has to be rewritten. A clean segment is scanned up to the first record that would be
+    /// removed.
     fn changes(&mut self, source: &Source, judge: &Judge<'_>) -> Result<bool, Stop> {
         if source.is_dirty() {
             return Ok(true);
         }
-        // A marker may get its date because of what an earlier segment has lost.
+        // A marker may need an expiry time because an earlier segment has lost its transaction's records.
         if judge.last.is_empty() && source.tombstones_go() > self.due_date() && !source.has_producers() {
             return Ok(false);
         }
         let mut scratch = Scratch::after(&self.awaiting_before);
         let walked = self.walk(source, |batch, _| match judge.judge(batch, &mut scratch)? {
-            // A header alone is not worth it.
+            // Dropping an empty batch does not justify a rewrite.
             Verdict::Same | Verdict::Gone { removed: 0 } => Ok(()),
             Verdict::Changed { .. } | Verdict::Gone { .. } => Err(Stop::Enough),
         });
@@ -644,12 +651,12 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Whether a segment that does not change is to be copied, so that there are fewer of them.
+    /// Returns whether an unchanged segment should be merged with its neighbours to reduce the number of segments.
     fn joins(&self, group: Option<&Group>, source: &Source, next: Option<&Source>) -> bool {
         let limit = self.log.settings().segment_bytes();
         match (group, next) {
             (Some(group), _) => group.output.len() + self.expected(source) <= limit,
-            // Not the large ones, again and again, for the sake of small ones behind them.
+            // Do not copy a large segment repeatedly just to absorb the small ones that follow it.
             (None, Some(next)) if source.known.bytes <= limit / 2 && !self.is_left_alone(next) => {
                 self.expected(source) + self.expected(next) <= limit
             }
@@ -657,13 +664,13 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// How many bytes of a segment will stay, as far as one can tell.
+    /// Estimates how many bytes of a segment will survive the compaction.
     fn expected(&self, source: &Source) -> u64 {
         let bytes = source.known.bytes;
         if source.is_dirty() { (bytes as f64 * self.kept) as u64 } else { bytes }
     }
 
-    /// Adds what stays of a segment to the group, or to a new one where it does not fit.
+    /// Adds a segment's surviving records to the current group, or to a new group if they do not fit.
     fn take(&mut self, group: &mut Option<Group>, source: &Source, judge: &Judge<'_>) -> Result<(), Stop> {
         if let Some(open) = group {
             let limit = self.log.settings().segment_bytes();
@@ -686,16 +693,16 @@ impl<'a> Run<'a> {
         let LogSpec { fs, dir, owner, .. } = &self.log.spec;
         let base = source.offsets.start;
         let needed = self.expected(source);
-        // Neither the budget nor what is to be left free holds it back: it makes room, and where there is none nothing
-        // else might.
+        // Neither the disk budget nor the minimum free space applies here: compaction frees space, and may be the only
+        // way to do so.
         let output = self.log.with_names(|| Output::begin(&**fs, dir, base, *owner))?;
         let output =
             output.map_err(|e| self.log.space_error("create", &FileName::Cleaned(base).path(dir), e, needed))?;
         Ok(Group { output, bases: Vec::new(), end: base, bytes_in: 0, removed: 0, is_worth_it: false })
     }
 
-    /// Adds what stays of a segment; not if it would make the file longer than `limit`. The group is then as it was,
-    /// as it is if the segment turns out to be unreadable.
+    /// Adds a segment's surviving records to `group`. Returns `false` if that would make the file longer than `limit`.
+    /// In that case, and if the segment is unreadable, the group is rolled back.
     fn add(&mut self, group: &mut Group, source: &Source, judge: &Judge<'_>, limit: Option<u64>) -> Result<bool, Stop> {
         let (mark, before) = (group.output.mark(), group.output.len());
         let path = group.output.path().to_path_buf();
@@ -722,7 +729,7 @@ impl<'a> Run<'a> {
                     self.kept = (group.output.len() - before) as f64 / source.known.bytes as f64;
                 }
                 self.awaiting_behind = scratch.awaiting_marker;
-                // Two in one is worth it by itself.
+                // Merging two segments is worthwhile even if neither changes.
                 group.is_worth_it |= changed || !group.bases.is_empty();
                 group.bases.push(source.offsets.start);
                 group.end = source.offsets.end;
@@ -742,7 +749,7 @@ impl<'a> Run<'a> {
         self.finish_up_to(group, lesson.known_to)
     }
 
-    /// Ends the file and puts it in the place of what it covers.
+    /// Finishes the group's output file and swaps it in for its input segments.
     fn finish_up_to(&mut self, group: Option<Group>, known_to: Offset) -> Result<()> {
         let Some(group) = group else { return Ok(()) };
         if !group.is_worth_it || self.is_overtaken {
@@ -765,7 +772,7 @@ impl<'a> Run<'a> {
                 self.done.records_removed += removed;
                 Ok(())
             }
-            // Retention was there meanwhile.
+            // Retention has deleted an input segment in the meantime.
             Ok(None) => {
                 self.is_overtaken = true;
                 Ok(())
@@ -777,24 +784,25 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Throws away what was written.
+    /// Deletes the group's unfinished output file.
     fn discard(&self, group: Option<Group>) {
         if let Some(group) = group {
             let LogSpec { fs, .. } = &self.log.spec;
-            // What stays is removed by the next open.
+            // If this fails, the next open removes the file.
             let _ = self.log.with_names(|| fs.remove(group.output.path()));
         }
     }
 }
 
-/// How a new file takes the place of old ones.
+/// The swap protocol, by which a new file replaces old segments.
 impl Log {
     pub(super) fn remove_output(&self, base: Offset) {
         let LogSpec { fs, dir, .. } = &self.spec;
         let _ = self.with_names(|| fs.remove(&FileName::Cleaned(base).path(dir)));
     }
 
-    /// Gives a whole file the place of those that it covers; its size, or `None` if they are not there any more.
+    /// Replaces the segments with base offsets `bases` by the finished `segment`. Returns the new segment's size, or
+    /// `None` if the old segments no longer exist.
     fn swap(&self, memory: &mut Memory, bases: &[Offset], segment: Arc<Segment>) -> Result<Option<u64>> {
         let segments = &self.segments;
         let base = segment.base_offset();
@@ -804,7 +812,7 @@ impl Log {
             return Ok(None);
         }
         self.rename(FileName::Cleaned(base), FileName::Swap(base))?;
-        // From here on the next open would finish it, whatever this session does.
+        // This is the commit point: from here on, recovery would complete the swap.
         if let Err(error) = self.put_in_place(bases, &segment) {
             memory.stuck.push(segment);
             memory.failure = Some(error.clone());
@@ -831,16 +839,16 @@ impl Log {
         let covered = bases.strip_prefix(&[first]).unwrap_or(bases);
         for base in covered {
             let remove = |name: FileName| self.with_names(|| fs.remove(&name.path(dir)));
-            // There may be none.
+            // The segment may have no index file.
             let _ = remove(FileName::Index(*base))?;
             match remove(FileName::Segment(*base))? {
-                // That may be what is repaired.
+                // The missing file may be the one that is being repaired.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 removed => removed.map_err(|e| Error::io("remove", FileName::Segment(*base).path(dir), e))?,
             }
         }
         if !covered.is_empty() {
-            // As long as one of them may come back, the name that tells so has to stay.
+            // The `.swap` name must remain for as long as a crash could bring back one of the replaced files.
             self.sync_dir()?;
         }
         self.rename(FileName::Swap(first), FileName::Segment(first))?;
@@ -859,7 +867,7 @@ impl Log {
         fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e))
     }
 
-    /// Changes names, if the directory is still this log's.
+    /// Runs `change`, which creates, renames or removes files, unless the log's directory has been released.
     pub(super) fn with_names<R>(&self, change: impl FnOnce() -> R) -> Result<R> {
         let compactor = &self.compactor;
         let _names = compactor.names.lock();

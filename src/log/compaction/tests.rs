@@ -1,4 +1,4 @@
-//! Reading a compacted log up to an end that lies in a gap, as the last stable offset may.
+//! Tests reading a compacted log up to an offset inside a gap, which is where the last stable offset may be.
 
 use super::*;
 use crate::batch::BatchBuilder;
@@ -7,7 +7,7 @@ use crate::log::cursor::Cursor;
 use crate::log::writer::Appending;
 
 #[test]
-fn a_cursor_does_not_cross_a_gap_to_a_batch_beyond_the_visible_end() {
+fn cursor_stops_at_high_watermark_inside_compaction_gap() {
     let (config, now) = (TopicConfig::default(), Timestamp(0));
     let (log, mut writer) = Log::open(LogSpec::in_memory(config.clone())).expect("opens");
     for _ in 0..3 {

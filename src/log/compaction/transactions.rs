@@ -1,4 +1,4 @@
-//! How the transactions in the dirty part of a log have ended, according to the markers in the log itself.
+//! The outcomes of the transactions in the dirty part of a log, determined from the markers in the log itself.
 //!
 //! The coordinator is not asked, so every replica and every build comes to the same result. A transaction ends with the
 //! next marker of its producer id. Only the dirty part is scanned: the clean part holds no aborted records.
@@ -84,8 +84,8 @@ impl TransactionScan {
         self.uncommitted.insert(id, first.start..header.base_offset, ending);
     }
 
-    /// Gives up on the open transactions at a corrupt part of the log. Their markers may be in it, and the next marker of
-    /// the same producer would then belong to another transaction.
+    /// Marks the outcome of all open transactions as unknown when the scan reaches a corrupt range. Their markers may
+    /// be in that range, and the next marker of the same producer would then belong to another transaction.
     fn lose_markers(&mut self) {
         for (id, first) in self.open.drain() {
             self.uncommitted.insert(id, first.start..self.position, Ending::Unknown);

@@ -19,12 +19,13 @@ const SCAN_BYTES: usize = 256 << 10;
 pub(crate) struct ReadCommittedFilter {
     /// `None` in a build without the feature `network`, and after the broker was dropped.
     coordinator: Option<Arc<dyn TransactionCoordinator>>,
-    /// Where the last call left the cursor. If it is elsewhere now, the reader has moved it.
+    /// The cursor position after the last call. If the cursor is elsewhere now, the reader has done a seek.
     position: Option<Offset>,
-    /// Where the reader began or last moved to. A transaction that is open there holds it back too.
+    /// The offset at which the reader started or to which it last did a seek. A transaction that is open at this offset
+    /// also blocks the reader.
     start: Offset,
     scan: Option<TransactionScan>,
-    /// The end of the batch in front of which the cursor waits.
+    /// The end offset of the batch at which the cursor waits for a transaction marker.
     blocked: Option<Offset>,
     skipped: Vec<Damage>,
 }
@@ -34,11 +35,11 @@ impl ReadCommittedFilter {
         Self { coordinator, position: None, start: 0, scan: None, blocked: None, skipped: Vec::new() }
     }
 
-    /// Returns the next batch that is neither aborted nor behind an open transaction, as
-    /// [`Cursor::next_when_repaired`] does. After `None` the cursor is behind the aborted batches that were dropped.
+    /// Returns the next batch that is neither aborted nor after the start of an open transaction. It reads with
+    /// [`Cursor::next_when_repaired`]. After `None`, the cursor is past the aborted batches that were dropped.
     ///
     /// # Errors
-    /// Those of the cursor. [`Error::Damaged`] for a batch whose marker may be among corrupt batches.
+    /// The cursor's errors. [`Error::Damaged`] for a batch whose marker may be among corrupt batches.
     /// [`Error::Unsupported`] at an open transaction that no coordinator is going to end.
     pub(crate) fn next(&mut self, log: &Arc<Log>, cursor: &mut Cursor, visible: Offset) -> Result<Option<Fetched>> {
         if self.position != Some(cursor.position()) {
@@ -49,7 +50,8 @@ impl ReadCommittedFilter {
         next
     }
 
-    /// Returns `None` unless the reader waits for a marker, and then whether the log has more to look at.
+    /// Returns `None` if the reader is not waiting for a transaction marker. Otherwise returns whether the log has new
+    /// batches to scan for the marker.
     pub(crate) fn blocked_has_news(&self, log: &Log, cursor: &Cursor) -> Option<bool> {
         let is_blocked = self.blocked.is_some() && self.position == Some(cursor.position());
         self.scan.as_ref().filter(|_| is_blocked).map(|scan| scan.can_advance(log))
@@ -61,8 +63,8 @@ impl ReadCommittedFilter {
     }
 
     fn restart(&mut self, log: &Log, position: Offset) {
-        // Without an answer the reader may pass a transaction that began before `position`. It still gets none of its
-        // records before the marker.
+        // If the coordinator does not respond, the reader may pass a transaction that began before `position`. It still
+        // gets none of that transaction's records before the marker.
         let stable = self.coordinator.as_ref().and_then(|it| it.last_stable_offset(log.place(), position).ok());
         let stable = stable.map(|stable| stable.max(log.start())).filter(|stable| *stable < position);
         (self.start, self.scan, self.blocked) = (position, stable.map(TransactionScan::new), None);
@@ -90,7 +92,7 @@ impl ReadCommittedFilter {
         }
     }
 
-    /// Decides on a batch that is read from `position` on.
+    /// Decides whether to deliver, drop or wait for a batch that is read from `position` on.
     fn judge(&mut self, log: &Arc<Log>, fetched: &Fetched, position: Offset) -> Result<Verdict> {
         let has_outcome = is_transactional_data(fetched)?;
         let is_passed = |scan: &mut TransactionScan| {
@@ -137,7 +139,8 @@ impl ReadCommittedFilter {
                 false => "enable the feature `network`, or run `headwater serve` on the directory until it times out",
             };
             let (partition, offset) = (log.partition(), scan.stable_end());
-            let what = format!("{partition} has an open transaction at offset {offset} that nothing can end; {remedy}");
+            let what =
+                format!("{partition} has an open transaction at offset {offset} that no coordinator can end; {remedy}");
             return Err(Error::Unsupported { what });
         }
         self.blocked = Some(end);

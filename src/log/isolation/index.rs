@@ -1,7 +1,7 @@
-//! Lag without transaction markers and aborted records.
+//! Consumer lag that excludes transaction markers and aborted records.
 //!
-//! Nothing on disk says where they are, so the index scans the backlog when somebody asks, and remembers the result. A
-//! partition without transactions is never scanned.
+//! No file records their offsets, so the index scans the backlog on demand and caches the result. A partition without
+//! transactions is never scanned.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,31 +14,33 @@ use crate::log::isolation::scan::TransactionScan;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
 
-/// How much of the log one question about lag may read. Offsets beyond that count as records until a later question.
+/// The maximum number of bytes that one lag query scans. Offsets beyond that count as records until a later query scans
+/// them.
 pub(crate) const LAG_SCAN_BYTES: usize = 16 << 20;
 const STEP_BYTES: usize = 256 << 10;
-/// Scans per partition. Readers that are far apart have one each.
+/// The maximum number of cached scans per partition. Readers that are far apart have one each.
 const SCANS_MAX: usize = 8;
-/// Ranges per scan, about 2 MiB.
+/// The maximum number of offset ranges per scan, which take about 2 MiB.
 const RANGES_MAX: usize = 64 << 10;
 
-/// Which records count as lag. Markers never do.
+/// The selection of records that count as lag. Transaction markers never count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Counted {
-    /// All, for a `read_uncommitted` consumer.
+    /// All records, for a `read_uncommitted` consumer.
     All,
-    /// All but aborted ones, for a group: the broker does not know the isolation level of its members.
+    /// All records except aborted ones. This is used for groups, because the broker does not know their members'
+    /// isolation level.
     NotAborted,
-    /// Those that a `read_committed` reader can get now.
+    /// The records that a `read_committed` reader can get now.
     Committed,
 }
 
-/// Where a partition has markers and aborted records.
+/// An in-memory index of the offsets of a partition's transaction markers and aborted records.
 #[derive(Debug)]
 pub(crate) struct TransactionIndex {
-    /// No transactional batch lies at or after this offset.
+    /// An upper bound: no transactional batch is at or after this offset.
     end: AtomicU64,
-    /// The most recently used scan is last. Held while the log is read; only those who ask for lag take it.
+    /// The cached scans, most recently used last. The lock is held while the log is read, and appends never take it.
     scans: Mutex<Vec<TransactionScan>>,
     /// Markers and aborted records that retention may delete although a reader is positioned at them.
     released: Mutex<Vec<Range<Offset>>>,
@@ -55,7 +57,7 @@ impl TransactionIndex {
         self.end.fetch_max(end, Ordering::Relaxed);
     }
 
-    /// Takes notice of a batch that is about to be appended.
+    /// Marks the partition as transactional if `batch`, which is about to be appended, is transactional.
     pub(crate) fn note(&self, batch: &BatchView<'_>) {
         if batch.header().is_transactional() {
             self.expect_before(Offset::MAX);
@@ -143,7 +145,8 @@ impl TransactionIndex {
     }
 }
 
-/// Scans on, and returns whether there is more. Read errors are left to those who read the records.
+/// Advances the scan by one step and returns whether there is more to scan. Read errors are ignored, because consumers
+/// will hit and report them.
 fn step(scan: &mut TransactionScan, log: &Arc<Log>) -> bool {
     scan.advance(log, STEP_BYTES).unwrap_or(false)
 }

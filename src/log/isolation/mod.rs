@@ -1,4 +1,4 @@
-//! Transactions as readers see them: which records are committed, and which offsets hold nothing to read.
+//! Transaction isolation for readers: determines which records are committed and which offsets hold no readable record.
 //!
 //! Readers take the outcome of a transaction from its marker in the log, not from the transaction coordinator. That
 //! works wherever a log can be read: on any node, in a broker that is only connected to a cluster, and in a build without
@@ -14,27 +14,29 @@ use crate::common::types::{Offset, PartitionId, TopicId};
 /// The internal topic of the transaction coordinator. A broker without it has never had a transaction.
 pub(crate) const TRANSACTION_TOPIC: &str = "__transaction_state"; // F-23
 
-/// Which records of transactions a consumer reads. Only Kafka clients write transactions; all other records are the
-/// same at both levels. See [`ConsumerBuilder::isolation_level`](crate::ConsumerBuilder::isolation_level).
+/// The setting that controls whether a consumer reads records of open and aborted transactions. Only Kafka clients
+/// write transactions; all other records are read alike at both levels. See
+/// [`ConsumerBuilder::isolation_level`](crate::ConsumerBuilder::isolation_level).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[doc(alias = "isolation.level")]
 pub enum IsolationLevel {
-    /// Every record as soon as it is appended, also those of open and aborted transactions.
+    /// Reads every record, including those of open and aborted transactions.
     #[default]
     ReadUncommitted,
-    /// No record of an aborted transaction, and nothing from the first record of an open transaction on (the last stable
+    /// Skips the records of aborted transactions, and stops at the first record of an open transaction (the last stable
     /// offset).
     ReadCommitted,
 }
 
-/// The transaction coordinator, as the layers below it need it. It aborts timed-out transactions while anybody holds it.
+/// The interface through which lower layers use the transaction coordinator. The coordinator keeps aborting timed-out
+/// transactions as long as a reference to it exists.
 pub(crate) trait TransactionCoordinator: Send + Sync {
     /// Returns the offset at which the oldest open transaction of a partition begins, or `end` if that is lower.
     ///
     /// # Errors
-    /// Why the transaction log cannot be read.
+    /// Fails if the transaction log cannot be read.
     fn last_stable_offset(&self, partition: (TopicId, PartitionId), end: Offset) -> Result<Offset>;
 
-    /// Starts the timer for transaction timeouts, unless it runs.
+    /// Starts the timer for transaction timeouts if it is not already running.
     fn start_timer(&self);
 }

@@ -14,7 +14,7 @@ use crate::common::types::Offset;
 use crate::log::Log;
 use crate::log::cursor::Cursor;
 
-/// Disjoint ranges of offsets: the end of each, by its start.
+/// A set of disjoint offset ranges, stored as a map from start to end.
 #[derive(Debug, Default)]
 pub(super) struct OffsetRanges(BTreeMap<Offset, Offset>);
 
@@ -45,7 +45,8 @@ impl OffsetRanges {
     }
 }
 
-/// Batches of a transaction that was open where the log is corrupt. Its marker may be lost, so the outcome is unknown.
+/// Batches of a transaction that was open at a corrupt range of the log. The marker may be lost, so the outcome is
+/// unknown.
 #[derive(Debug)]
 pub(super) struct InDoubt {
     pub(super) offsets: Range<Offset>,
@@ -54,7 +55,7 @@ pub(super) struct InDoubt {
     pub(super) may_skip: bool,
 }
 
-/// What is known about the offsets `from..next` of a log.
+/// The transaction outcomes that a scan has found in the offsets `from..next` of a log.
 #[derive(Debug)]
 pub(super) struct TransactionScan {
     pub(super) from: Offset,
@@ -65,7 +66,8 @@ pub(super) struct TransactionScan {
     /// Offsets without a record: markers, and whole batches that compaction removed.
     pub(super) empty: OffsetRanges,
     pub(super) in_doubt: Vec<InDoubt>,
-    /// Kept between calls only while it waits for another node. Otherwise it would keep a deleted segment mapped.
+    /// The scan's cursor. It is kept between calls only while it waits for another node or a repair, because it could
+    /// keep a deleted segment mapped.
     cursor: Option<Cursor>,
 }
 
@@ -90,7 +92,7 @@ impl TransactionScan {
         self.aborted.0.len() + self.empty.0.len()
     }
 
-    /// Drops what is known about decided offsets before `offset`.
+    /// Discards the results for decided offsets before `offset`.
     pub(super) fn forget_before(&mut self, offset: Offset) {
         self.from = self.from.max(offset.min(self.next));
         self.aborted.remove_before(offset);
@@ -112,7 +114,7 @@ impl TransactionScan {
     /// It also reads markers that are not synced yet: the coordinator syncs its decision before it writes one.
     ///
     /// # Errors
-    /// As [`Cursor::next`]. Corruption is an error only on a replica, which is going to repair it.
+    /// The errors of [`Cursor::next`]. Corruption is an error only on a replica, which is going to repair it.
     pub(super) fn advance(&mut self, log: &Arc<Log>, bytes: usize) -> Result<bool> {
         if self.next < log.start() {
             *self = Self::new(log.start());
@@ -168,7 +170,8 @@ impl TransactionScan {
         }
     }
 
-    /// Gives up on the open transactions: the next marker of their producers may belong to a later transaction.
+    /// Skips a corrupt range and marks all open transactions as in doubt, because the next marker of their producers
+    /// may belong to a later transaction.
     fn pass_corruption(&mut self, damage: &Arc<Damage>, may_skip: bool) {
         let batches = std::mem::take(&mut self.open).into_values().flatten();
         self.in_doubt.extend(batches.map(|offsets| InDoubt { offsets, damage: Arc::clone(damage), may_skip }));
