@@ -1,4 +1,4 @@
-//! A batch on its way to a partition's log, and what became of it.
+//! A request to append a batch to a partition, and the completion that delivers its result.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -9,7 +9,7 @@ use crate::common::record::{OwnedRecord, TicketError};
 use crate::common::types::{Offset, Timestamp};
 use crate::ring::Notify;
 
-/// A batch on its way: encoded and checksummed, without its offset.
+/// A request to append an encoded and checksummed batch that has no base offset yet.
 #[derive(Debug)]
 pub(crate) struct Submission {
     pub(crate) bytes: Vec<u8>,
@@ -18,14 +18,14 @@ pub(crate) struct Submission {
     pub(crate) completion: Arc<Completion>,
 }
 
-/// What became of a submitted batch; shared by the tickets of its records.
+/// The eventual result of a submitted batch, shared by the send futures of its records.
 #[derive(Debug)]
 pub(crate) struct Completion {
     outcome: OnceLock<Outcome>,
     done: Notify,
 }
 
-/// The batch's offsets, or why it has none, and the batch back.
+/// The result of an append: the batch's offsets, or the error together with the batch's bytes.
 pub(crate) type Outcome = std::result::Result<Range<Offset>, (Error, Vec<u8>)>;
 
 impl Completion {
@@ -33,13 +33,13 @@ impl Completion {
         Self { outcome: OnceLock::new(), done: Notify::awaited() }
     }
 
-    /// News when the outcome is known.
+    /// Returns the [`Notify`] that fires when the outcome is known.
     pub(crate) fn done(&self) -> &Notify {
         &self.done
     }
 
-    /// The offset of the record with this index in the batch, or why it was refused, with the record; `None` while
-    /// that is not known.
+    /// Returns the offset of the batch's record at `index`, or the error together with that record. Returns `None`
+    /// while the append is pending.
     pub(crate) fn outcome(&self, index: u32) -> Option<std::result::Result<Offset, TicketError>> {
         Some(match self.outcome.get()? {
             Ok(offsets) => Ok(offsets.start + u64::from(index)),
@@ -49,25 +49,25 @@ impl Completion {
         })
     }
 
-    /// Whether the outcome is known.
+    /// Returns whether the append has succeeded or failed.
     pub(crate) fn is_known(&self) -> bool {
         self.outcome.get().is_some()
     }
 
-    /// The offset behind the batch, or why it was refused; `None` while that is not known.
+    /// Returns the offset after the batch, or the error of the append. Returns `None` while the append is pending.
     pub(crate) fn end(&self) -> Option<Result<Offset>> {
         let outcome = self.outcome.get()?.as_ref();
         Some(outcome.map(|offsets| offsets.end).map_err(|(error, _)| error.clone()))
     }
 
-    /// Notes the outcome. Whoever waits is told when no lock is held, through [`done`](Self::done).
+    /// Stores the outcome without waking waiters. The caller must notify [`done`](Self::done) once it holds no lock.
     pub(crate) fn complete(&self, outcome: Outcome) {
         let is_first = self.outcome.set(outcome).is_ok();
         debug_assert!(is_first, "a batch was completed twice");
     }
 }
 
-/// A record out of a batch that was not appended.
+/// Decodes the record at `index` from a batch that was not appended.
 fn record_of(batch: &[u8], index: u32) -> Option<OwnedRecord> {
     let batch = BatchView::parse(batch).ok()?;
     let record = batch.records().nth(index as usize)?.ok()?;

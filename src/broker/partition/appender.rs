@@ -15,12 +15,12 @@ use crate::platform::counter::Counter;
 use crate::platform::time::Clock;
 use crate::ring::{self, Notify};
 
-/// What the appender and everybody else share.
+/// The partition state that is accessible both with and without the append lock.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) appended: Arc<Notify>,
     pub(crate) buffers: crossbeam::queue::ArrayQueue<Vec<u8>>,
-    /// Batches whose outcome is known and whose tickets were not told yet.
+    /// Completed batches whose send futures have not been woken yet.
     pub(crate) untold: crossbeam::queue::SegQueue<Arc<Completion>>,
     pub(crate) batches: Counter,
     pub(crate) records: Counter,
@@ -31,39 +31,40 @@ pub(crate) struct Shared {
     pub(crate) transactions: TransactionIndex,
 }
 
-/// The one who appends, behind the pen.
+/// The state that a partition's append lock protects.
 pub(crate) struct Appender {
     pub(crate) log: Arc<Log>,
     pub(crate) writer: LogWriter,
     pub(crate) shared: Arc<Shared>,
     pub(crate) producers: Producers,
     pub(crate) is_closed: bool,
-    /// Of a replica, while it is told again what it did before a restart: where the next batch lies. Up to the log's end
-    /// they are there.
+    /// The offset of the next batch while a replica replays Raft entries whose batches are already in its log. Such
+    /// batches are not written again. `None` once the replay reaches the log end.
     pub(crate) again: Option<Offset>,
 }
 
-/// The idempotent producers, as the one who appends knows them.
+/// The appender's state for idempotent producers.
 pub(crate) struct Producers {
-    /// What the log holds of them.
+    /// The sequence state of each producer, as of the last append.
     pub(crate) states: ProducerStates,
-    /// Whether there are any, so that nothing else is looked at where there are none.
+    /// Whether any idempotent producer has written to the partition. If not, appends skip all producer bookkeeping.
     pub(crate) is_used: bool,
-    /// Whether a batch of theirs may be appended: see [`Snapshots::write_first`].
+    /// Whether the initial snapshot exists, which is required before the first idempotent batch; see
+    /// [`Snapshots::write_first`].
     has_first: bool,
-    /// The segment of the last append.
+    /// The base offset of the segment that received the last append.
     segment: Option<Offset>,
     pub(crate) snapshots: Arc<Snapshots>,
     pub(crate) clock: Clock,
 }
 
 impl Appender {
-    /// Where the next batch goes.
+    /// Returns the offset that the next batch will get.
     pub(crate) fn end(&self) -> Offset {
         self.again.unwrap_or_else(|| self.log.end())
     }
 
-    /// Appends a batch, at `expected` and nowhere else if that is given.
+    /// Appends a batch. If `expected` is given, fails unless the batch would start at that offset.
     pub(crate) fn append_at(&mut self, expected: Option<Offset>, appending: Appending<'_>) -> Result<Offset> {
         match expected {
             Some(expected) if expected != self.end() => {
@@ -80,7 +81,7 @@ impl Appender {
             () => self.write(appending),
         };
         if appended.is_err() {
-            // Alone: this is done under the pen.
+            // The append lock makes this the counter's only writer.
             self.shared.refused.add_alone(1);
         }
         appended
@@ -88,15 +89,15 @@ impl Appender {
 
     fn write(&mut self, appending: Appending<'_>) -> Result<Offset> {
         let (count, len) = (appending.count, appending.bytes.len());
-        // It stands at the end where a copy has failed.
+        // After a failed copy, the replay offset can equal the log end, and then the batch has to be written.
         if let Some(base) = self.again.take().filter(|base| *base != self.log.end()) {
             let end = base + u64::from(count);
-            assert!(end <= self.log.end(), "a batch up to {end} lies across the end {} of a replica", self.log.end());
+            assert!(end <= self.log.end(), "replayed batch ends at {end}, past the log end {}", self.log.end());
             self.again = Some(end).filter(|end| *end < self.log.end());
             return Ok(base);
         }
         let base = self.writer.append(appending)?;
-        // Alone: as above.
+        // The append lock makes this the counters' only writer.
         self.shared.batches.add_alone(1);
         self.shared.records.add_alone(u64::from(count));
         self.shared.bytes.add_alone(len as u64);
@@ -106,7 +107,7 @@ impl Appender {
         Ok(base)
     }
 
-    /// Appends what an idempotent producer sent, unless it is there.
+    /// Appends an idempotent producer's batch. For a duplicate, returns the base offset of the original instead.
     #[cold]
     fn append_once(&mut self, appending: Appending<'_>) -> Result<Offset> {
         let invalid = |error: BatchError| Error::InvalidRecord { what: error.to_string() };
@@ -115,7 +116,7 @@ impl Appender {
         if self.log.is_replica() {
             self.producers.states.transactions.judge(&batch, self.log.partition())?;
         }
-        // Without one it is the word on a transaction, which has no place in its producer's sequence.
+        // A batch without a sequence is a transaction marker, which needs no sequence check.
         let Some(claim) = Claim::of(&batch).map_err(invalid)? else { return self.write(appending) };
         let now = self.producers.clock.now();
         let checked = claim.check(&batch).and_then(|()| self.producers.states.check(&claim, now));
@@ -134,7 +135,7 @@ impl Appender {
 }
 
 impl Producers {
-    /// What the log holds of them, from the newest snapshot on.
+    /// Rebuilds the producer state from the loaded snapshot and the log records after it.
     pub(crate) fn open(log: &Arc<Log>, snapshots: Arc<Snapshots>, loaded: Loaded, clock: Clock) -> Result<Self> {
         let Loaded { from, mut states } = loaded;
         if let Some(from) = from.filter(|_| !seeded_bug!("idempotence_state_not_rebuilt")) {
@@ -144,7 +145,8 @@ impl Producers {
         Ok(Self { states, is_used, has_first, segment: None, snapshots, clock })
     }
 
-    /// Before the first batch of any producer: the next session must know that there may be some.
+    /// Writes the initial snapshot before the first idempotent batch, so that the next open knows to scan for
+    /// producers.
     fn make_first(&mut self, log: &Log) -> Result<()> {
         if !self.has_first && !seeded_bug!("idempotence_not_marked") {
             self.snapshots.write_first(log.flush().durable())?;
@@ -154,7 +156,8 @@ impl Producers {
         Ok(())
     }
 
-    /// A batch was appended, and is not in the states yet. If it began a segment, they are those of its beginning.
+    /// Takes a snapshot if the batch that was just appended started a new segment. The batch is not in `states` yet, so
+    /// the snapshot describes the start of that segment.
     fn note_segment(&mut self, segment: Option<Offset>) {
         if self.segment != segment {
             let is_known = self.segment.is_some();
@@ -167,8 +170,8 @@ impl Producers {
     }
 }
 
-/// Walks the log from `from` on. What cannot be read was nobody's last word: a batch that is lost to damage may be sent
-/// again, and readers are told of the damage.
+/// Rebuilds the producer state by scanning the log from offset `from` on. Corrupt ranges are skipped, so a batch lost
+/// to corruption can be sent again. Readers report the corruption.
 fn replay(log: &Arc<Log>, from: Offset, states: &mut ProducerStates, now: Timestamp) -> Result<()> {
     let mut cursor = Cursor::new(Arc::clone(log), from);
     let end = log.end();
@@ -187,14 +190,14 @@ fn replay(log: &Arc<Log>, from: Offset, states: &mut ProducerStates, now: Timest
             continue;
         }
         let batch = fetched.batch()?;
-        // One whose records cannot be read was not written here: it has no numbers to be missed.
+        // A batch with unreadable records was not written by this crate, so it has no sequence numbers to track.
         if let Ok(Some(claim)) = Claim::of(&batch) {
             states.apply(&claim, fetched.base_offset()..fetched.end_offset(), now);
         }
     }
 }
 
-/// Sees to it that a batch has an outcome when it leaves the pen, also if appending it panicked.
+/// A guard that completes an append request and queues its notification, even if the append panics.
 struct Answered<'a> {
     pub(crate) completion: &'a Arc<Completion>,
     pub(crate) shared: &'a Shared,
@@ -219,7 +222,7 @@ impl ring::Writer for Appender {
         match self.append(Appending { bytes: &mut bytes, count, max_timestamp }) {
             Ok(base) => {
                 completion.complete(Ok(base..base + u64::from(count)));
-                // Full: there are enough, and this one is freed.
+                // If the pool is full, the buffer is freed.
                 let _ = self.shared.buffers.push(bytes);
             }
             Err(error) => completion.complete(Err((error, bytes))),
@@ -227,6 +230,6 @@ impl ring::Writer for Appender {
         drop(answered);
     }
 
-    /// Nothing: who waits is told by [`Partition::tell`], when no lock is held.
+    /// Does nothing. Waiters are woken by [`Partition::notify_waiters`] after the append lock is released.
     fn end_run(&mut self) {}
 }

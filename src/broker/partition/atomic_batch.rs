@@ -1,22 +1,26 @@
-//! A parcel: a record batch with the partition that it is for. An atomic batch is several of them in one decision.
+//! Atomic batches: record batches for several partitions that are committed in one Raft entry.
 //!
-//! - all parcels are for partitions of the first shard, so one entry of its log carries them.
-//! - only a commit can be refused once it is decided, and it comes first. What could be wrong with another parcel is
-//!   found out before.
-//! - a parcel for a topic that is gone counts as appended, and deleted with it. To refuse the others for it would not
-//!   come to the same on all nodes: one that does old entries again after a restart has the topics of a later time.
-//! - a member whose atomic batch has failed at the coordinator commits nothing more before it has joined anew: a later
-//!   commit would pass over records of which nothing has come.
+//! - ATOMIC-1: all partition batches are for partitions of the metadata shard, so one entry of its Raft log carries
+//!   them.
+//! - ATOMIC-2: only the offset commit can be rejected when the entry is applied, and it comes first. All other
+//!   partition batches are validated before they are proposed.
+//! - ATOMIC-3: a partition batch for a deleted topic counts as appended and then deleted with the topic. Rejecting the
+//!   whole entry would not be deterministic, because a node that replays old entries after a restart has a newer topic
+//!   list.
+//! - ATOMIC-4: a member whose atomic batch has failed at the coordinator commits no more offsets until it has rejoined
+//!   its group. A later commit would skip records whose output was never written.
 
 use crate::batch::{BatchBuilder, has_producer, validate};
 use crate::common::error::{Error, Result};
 use crate::common::types::{PartitionId, TopicId};
 
-/// What the records of an atomic batch may take together. With a commit that fits a frame between nodes.
+/// The maximum total size of an atomic batch's records. Together with the offset commit, this fits into one RPC frame.
 pub(crate) const ATOMIC_BYTES_MAX: usize = 4 << 20;
-/// What its commit may take. That is fewer records than a claim leaves out (J-4).
+/// The maximum size of an atomic batch's offset commit. Such a commit has fewer records than the gap that a writer
+/// fence leaves (CHANGELOG-4).
 pub(crate) const ATOMIC_COMMIT_BYTES_MAX: usize = 2 << 20;
-/// So many partitions fit into that, whatever the group is called.
+/// The maximum number of partitions in the offset commit. This many fit into `ATOMIC_COMMIT_BYTES_MAX` with any group
+/// name.
 pub(crate) const ATOMIC_COMMITS_MAX: usize = 4000;
 
 #[cfg(feature = "network")]
@@ -24,7 +28,7 @@ type Bytes = bytes::Bytes;
 #[cfg(not(feature = "network"))]
 type Bytes = std::sync::Arc<[u8]>;
 
-/// A batch, encoded and checksummed, and where it goes.
+/// One part of an atomic batch: an encoded and checksummed record batch, and its target partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct Parcel {
@@ -35,16 +39,17 @@ pub(crate) struct Parcel {
 }
 
 impl Parcel {
-    /// Takes what a builder holds: one record at least.
+    /// Takes the batch out of `builder`, which must hold at least one record.
     pub(crate) fn new(place: (TopicId, PartitionId), builder: &mut BatchBuilder) -> Self {
         let (count, max_timestamp) = (builder.count(), builder.max_timestamp().0);
         Self { place, count, max_timestamp, batch: builder.take().into() }
     }
 
-    /// Whether it can be read, is what it is said to be, and has no producer by whose state it could be refused.
+    /// Returns whether the batch is valid, matches `count` and `max_timestamp`, and has no producer ID whose sequence
+    /// check could reject it.
     fn is_plain(&self) -> bool {
         let mut bytes = self.batch.to_vec();
-        // Nothing is unpacked: this crate's producers do not compress.
+        // Allow no decompression, because this crate's producers do not compress.
         let Ok(its) = validate::check(&mut bytes, &mut 0) else { return false };
         (its.count, its.max_timestamp.0) == (self.count, self.max_timestamp)
             && bytes[..] == self.batch[..]
@@ -52,7 +57,8 @@ impl Parcel {
     }
 }
 
-/// Checks parcels that have come from another process. No topic of the cluster's own passes.
+/// Validates partition batches received from another process (ATOMIC-1, ATOMIC-2). Batches for the cluster's internal
+/// topics are rejected.
 ///
 /// # Errors
 /// [`Error::NotAtomic`], [`Error::InvalidRecord`].
@@ -75,7 +81,7 @@ mod tests {
     use crate::common::types::Timestamp;
 
     #[test]
-    fn what_a_partition_could_refuse_or_another_shard_has_does_not_pass() {
+    fn atomic_batch_rejects_other_shards_and_invalid_batches() {
         let parcel = |topic, producer| {
             let mut builder = BatchBuilder::new();
             builder.stamp(producer);

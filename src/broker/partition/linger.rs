@@ -4,18 +4,18 @@ use std::sync::{Arc, Weak};
 
 use crate::platform::worker::Worker;
 
-/// Somebody who holds records back for a while, to send them together.
+/// A producer's unsent batch, which collects records until it is full or its linger time expires.
 pub(crate) trait Holder: Send + Sync {
-    /// Submits what it holds.
+    /// Submits the pending records immediately.
     fn submit_held(&self);
-    /// Submits what it has held for long enough, and has itself called again for the rest.
+    /// Submits the pending records if their linger time has expired, and otherwise schedules the timer again.
     fn submit_due(self: Arc<Self>);
 }
 
-/// The thread that calls those who hold something back when it is time.
+/// The timer thread that submits pending batches when their linger time expires.
 pub(crate) type Lingerer = Worker<Weak<dyn Holder>>;
 
-/// A linger thread to be.
+/// Creates a linger timer. Its thread starts with the first job.
 pub(crate) fn lingerer() -> Lingerer {
     Worker::new("headwater-linger", |holder: Weak<dyn Holder>| {
         holder.upgrade().into_iter().for_each(|holder| holder.submit_due())

@@ -1,8 +1,8 @@
-//! One partition: gives offsets to what is appended, one batch after the other, and tells readers of it.
+//! A partition: serializes appends, assigns their offsets and notifies readers.
 //!
-//! Producers on many threads meet here in a lock-free queue; whoever holds the pen appends for the others (see
-//! [`ring`]). A batch comes encoded and checksummed, so that what is done under the pen is to number it
-//! and to copy it.
+//! Producers on many threads submit batches to a lock-free queue. The thread that holds the append lock also appends
+//! the batches of the others (flat combining; see [`ring`]). Batches arrive encoded and checksummed, so the work under
+//! the lock is only to assign offsets and copy the bytes.
 
 pub(crate) mod producer_state;
 pub(crate) mod append_request;
@@ -39,36 +39,36 @@ use crate::platform::time::{Clock, Deadline};
 use crate::ring::{Combiner, Notify};
 use crate::storage::file_name::{CONTROL, FileName};
 
-/// Batches that may wait for the one who holds the pen.
+/// The maximum number of batches that can be queued for the holder of the append lock.
 const QUEUE_CAPACITY: usize = 256;
-/// Buffers of appended batches that are kept for the next ones.
+/// The maximum number of batch buffers that are pooled for reuse.
 const BUFFERS_KEPT: usize = 16;
-/// How long this host may take to do what others have done.
+/// How long a caller waits for this node to apply a batch that the cluster has committed.
 const BEHIND_MAX: Duration = Duration::from_secs(30);
 
-/// A partition that is open.
+/// An open partition.
 pub(crate) struct Partition {
-    /// What was read when it was opened; that may have [successors](Log::current) by now.
+    /// The log that readers used when the partition was opened. It may have [successors](Log::current) by now.
     log: Arc<Log>,
     pen: Combiner<Appender>,
     shared: Arc<Shared>,
     snapshots: Arc<Snapshots>,
-    /// Where other hosts have it too, they decide together what is appended.
+    /// The handle for proposing writes to the cluster, or `None` on a standalone broker.
     replicated: Option<Replicated>,
-    /// Those who hold records that were not submitted yet; asked for them when the partition is closed. Guards only
-    /// itself.
+    /// The producers' unsent batches, which are submitted when the partition closes. This is a leaf lock.
     holders: Mutex<Vec<Weak<dyn Holder>>>,
 }
 
-/// Opens a replica whose log is too damaged for that: without its last segment, or else empty. The others give back the
-/// rest. All are to have it from `start` on.
+/// Opens a replica whose log is too corrupt to open normally, by quarantining its last segment or, if that is not
+/// enough, all its files. The missing records are later copied from other replicas. `start` is the log start offset
+/// that every replica must cover.
 fn open_shortened(spec: LogSpec, start: Offset) -> Result<(Arc<Log>, LogWriter)> {
     let LogSpec { fs, dir, quarantine, .. } = &spec;
     let names = fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
     let base = |name: &str| if let FileName::Segment(base) = FileName::parse(name)? { Some(base) } else { None };
     let bases = || names.iter().filter_map(|name| base(name));
     let open = || Log::open(LogSpec { is_new: true, ..spec.clone() });
-    // Without its control file a log begins with the first segment that is there.
+    // Without a control file, the log starts at its first existing segment.
     if bases().min() <= Some(start) {
         let last = bases().max();
         quarantine.take_out(&**fs, dir, |name| name == CONTROL || base(name).is_some_and(|base| Some(base) == last))?;
@@ -82,10 +82,10 @@ fn open_shortened(spec: LogSpec, start: Offset) -> Result<(Arc<Log>, LogWriter)>
 }
 
 impl Partition {
-    /// Opens the partition in `spec.dir`, whatever a crash left there.
+    /// Opens the partition in `spec.dir` and runs crash recovery.
     ///
     /// # Errors
-    /// As [`Log::open`], and as [`go_back`](Self::go_back).
+    /// The errors of [`Log::open`] and [`rewind_to`](Self::rewind_to).
     pub(crate) fn open(spec: LogSpec, clock: Clock, replication: Option<Arc<dyn Replication>>) -> Result<Arc<Self>> {
         let (fs, dir, owner) = (Arc::clone(&spec.fs), spec.dir.clone(), spec.owner);
         let place = (owner.topic, owner.partition);
@@ -124,58 +124,60 @@ impl Partition {
             None => log,
         };
         let this = Arc::new(Self { log, pen, shared, snapshots, replicated, holders: Mutex::new(Vec::new()) });
-        // Two steps: the method needs the type that it is called on.
+        // The typed binding lets the argument below coerce to `Weak<dyn TruncationListener>`.
         let weak: Weak<Self> = Arc::downgrade(&this);
         this.local_log().summarize(weak);
         replica.map_or(Ok(()), |replica| this.go_back(&replica.point))?;
         Ok(this)
     }
 
-    /// The partition's name.
+    /// Returns the topic name and partition number.
     pub(crate) fn name(&self) -> &TopicPartition {
         self.log().partition()
     }
 
-    /// The log, for reading and for waiting.
+    /// Returns the log that readers and fsync waiters use, which may be a proxy.
     pub(crate) fn log(&self) -> &Arc<Log> {
         self.log.current()
     }
 
-    /// The log in this host's directory. It is not the one that is [read](Self::log) while other hosts have to be asked.
+    /// Returns the log in this node's directory. It differs from [`log`](Self::log) while the partition is read through
+    /// a proxy.
     pub(crate) fn local_log(&self) -> Arc<Log> {
         self.with_pen(|appender| Arc::clone(&appender.log))
     }
 
-    /// Whether other hosts have it too. Then an append waits for them, and a task should [submit](Self::submit).
+    /// Returns whether the partition is replicated. An append then blocks until a quorum commits it, so async code
+    /// should use [`submit`](Self::submit).
     pub(crate) fn is_replicated(&self) -> bool {
         self.replicated.is_some()
     }
 
-    /// How other hosts decide on it, if they have it too.
+    /// Returns the handle for proposing writes to the cluster, if the partition is replicated.
     pub(crate) fn replicated(&self) -> Option<&Replicated> {
         self.replicated.as_ref()
     }
 
-    /// Somebody is about to send here: has the log marked as open now, which waits for the disk once a session, so that
-    /// no drop has to. A failure is met again, and told, by the first append.
+    /// Marks the log as open ahead of the first append. This costs one fsync per open, which would otherwise block a
+    /// producer's `Drop`. Errors are ignored, because the first append will hit and report them.
     pub(crate) fn expect_appends(&self) {
         let _ = self.log().flush().mark_open(self.log());
     }
 
-    /// Appends a batch behind everything that was submitted before, and returns its first offset.
+    /// Appends a batch after all previously submitted batches and returns its base offset.
+    ///
+    /// The caller must call [`notify_waiters`](Self::notify_waiters) after releasing its own locks.
     ///
     /// # Errors
-    /// As [`LogWriter::append`], and [`Error::Closed`].
-    ///
-    /// Call [`tell`](Self::tell) when the caller's own locks are released.
+    /// The errors of [`LogWriter::append`], or [`Error::Closed`].
     pub(crate) fn append(&self, appending: Appending<'_>) -> Result<Offset> {
         self.append_where(None, appending)
     }
 
-    /// As [`append`](Self::append), if the log ends at `expected` and nowhere else.
+    /// Appends a batch like [`append`](Self::append), but only if the log end offset is `expected`.
     ///
     /// # Errors
-    /// [`Error::UnexpectedOffset`], and as [`append`](Self::append).
+    /// [`Error::UnexpectedOffset`], or an error of [`append`](Self::append).
     pub(crate) fn append_at(&self, expected: Offset, appending: Appending<'_>) -> Result<Offset> {
         self.append_where(Some(expected), appending)
     }
@@ -188,31 +190,32 @@ impl Partition {
         }
     }
 
-    /// Waits until this host has the batch that others have, and returns its first offset: who goes on from there may
-    /// look at what is here.
+    /// Blocks until this node has applied the committed batch of `count` offsets at `base`, and returns `base`. The
+    /// caller can then read its own write locally.
     ///
     /// # Errors
-    /// [`Error::Timeout`].
+    /// [`Error::Timeout`] if this node does not catch up in time.
     pub(crate) fn when_here(&self, base: Offset, count: u32) -> Result<Offset> {
         let end = base + u64::from(count);
         let is_here = || {
             let log = self.log();
             log.remote().inspect(|remote| remote.note(0..end));
-            // Where the topic's deletion has come first, the batch never does.
+            // If the topic was deleted first, the batch will never be applied.
             let is_deleted = || matches!(log.fence(), Some(Fence::Deleted)) && !log.is_superseded();
             (log.end() >= end || is_deleted()).then_some(())
         };
         let here = self.shared.appended.wait_asleep(Deadline::after(BEHIND_MAX), is_here);
-        let way_out = "what was appended is safe; `cluster().status()` says how far behind this node is";
+        let way_out = "the appended records are committed; `cluster().status()` shows this node's lag";
         let late = || Error::Timeout { what: "catching up with the cluster", after: BEHIND_MAX, way_out };
         here.map(|()| base).ok_or_else(late)
     }
 
-    /// Has this replica go on from where it once was. What it has done since it is told again. What it has lost since is
-    /// to be [copied](Self::copy) first, and this done again.
+    /// Resets this replica's apply position and producer state to `point`, so that the Raft entries after it can be
+    /// replayed. If the log has lost records before `point`, they must be [copied](Self::copy) from other replicas and
+    /// this method called again.
     ///
     /// # Errors
-    /// [`Error::Damaged`] if what was known of producers cannot be read.
+    /// [`Error::Damaged`] if the producer snapshot in `point` cannot be decoded.
     pub(crate) fn go_back(&self, point: &ReplicaPoint) -> Result<()> {
         let log = self.local_log();
         let states = match point.producers.is_empty() {
@@ -221,7 +224,7 @@ impl Partition {
                 Some(states) => states,
                 None => {
                     let (partition, path, to) = (self.name().clone(), log.dir().to_path_buf(), point.end);
-                    let reason = "what was noted of its producers is not readable";
+                    let reason = "the producer snapshot is unreadable";
                     return Err(Error::Damaged(Arc::new(Damage {
                         partition,
                         path,
@@ -238,14 +241,14 @@ impl Partition {
             appender.producers.is_used = !states.is_empty();
             appender.producers.states = states;
         });
-        // What all have let go of does not come back here.
+        // Records that the cluster has deleted must not reappear on this replica.
         log.delete_before(point.start.min(log.end())).map(drop)
     }
 
-    /// Has only this epoch of a producer taken from now on.
+    /// Fences all older epochs of `producer` in this partition.
     ///
     /// # Errors
-    /// Where other hosts have the partition too, that they have not decided it in time.
+    /// Fails if the partition is replicated and a quorum does not commit the change in time.
     pub(crate) fn raise_epoch(&self, producer: &Identity) -> Result<()> {
         match &self.replicated {
             None => self.apply_epoch(producer.id(), producer.epoch),
@@ -254,7 +257,7 @@ impl Partition {
         Ok(())
     }
 
-    /// The same, when it is decided.
+    /// Fences all epochs of a producer before `epoch` on this node. In a cluster, the change must already be committed.
     pub(crate) fn apply_epoch(&self, producer_id: i64, epoch: i16) {
         self.with_pen(|appender| {
             let Producers { states, is_used, clock, .. } = &mut appender.producers;
@@ -263,11 +266,11 @@ impl Partition {
         });
     }
 
-    /// Lets go of segments that lie before `offset`, as [`Log::trim_to`] does; where other hosts have the partition too,
-    /// of everything before it.
+    /// Deletes the segments before `offset`, as [`Log::trim_to`] does. For a replicated partition, moves the log start
+    /// offset to exactly `offset` on all replicas.
     ///
     /// # Errors
-    /// As [`Log::trim_to`], or that no majority has decided in time.
+    /// The errors of [`Log::trim_to`], or a timeout if a quorum does not commit the change.
     pub(crate) fn trim_to(&self, offset: Offset) -> Result<Freed> {
         let Some(replicated) = &self.replicated else { return self.log().trim_to(offset) };
         let log = self.log();
@@ -277,21 +280,22 @@ impl Partition {
         Ok(Freed { segments: after.0 - before.0, bytes: after.1 - before.1 })
     }
 
-    /// Whether this host decides what the partition lets go of: it leads there, or knows how far groups have come.
+    /// Returns whether this node runs retention for the partition. It does if it leads the partition's shard, or if it
+    /// is the group coordinator and so knows the committed offsets.
     pub(crate) fn decides_on_retention(&self) -> bool {
         self.is_coordinated_here()
             || self.replicated.as_ref().is_some_and(|replicated| replicated.by.leads(replicated.shard))
     }
 
-    /// Whether this host coordinates the groups that read it.
+    /// Returns whether this node coordinates the consumer groups that read the partition.
     pub(crate) fn is_coordinated_here(&self) -> bool {
         self.replicated.as_ref().is_none_or(|replicated| replicated.by.term().is_some())
     }
 
-    /// Has the log begin at `offset`, as [`Log::delete_before`] does, here and wherever else it is.
+    /// Advances the log start offset to `offset` on all replicas, as [`Log::delete_before`] does for one log.
     ///
     /// # Errors
-    /// As [`Log::delete_before`], or that no majority has decided in time.
+    /// The errors of [`Log::delete_before`], or a timeout if a quorum does not commit the change.
     pub(crate) fn delete_before(&self, offset: Offset) -> Result<Offset> {
         let Some(replicated) = &self.replicated else { return self.log().delete_before(offset) };
         self.log().check_end(offset)?;
@@ -299,10 +303,11 @@ impl Partition {
         Ok(self.log().offsets()?.start)
     }
 
-    /// How a named producer stands here.
+    /// Returns a named producer's sequence state in this partition.
     ///
     /// # Errors
-    /// [`Error::ProducerFenced`]; [`Error::Timeout`] where other hosts have to be asked.
+    /// [`Error::ProducerFenced`] if a newer epoch exists, or [`Error::Timeout`] if the cluster does not respond in
+    /// time.
     pub(crate) fn standing(&self, producer: &Identity) -> Result<Standing> {
         self.when_here(self.log().known_end(), 0)?;
         let standing = match self.replicated.as_ref().filter(|_| self.log().remote().is_some()) {
@@ -312,14 +317,16 @@ impl Partition {
         standing.map_err(|current| Error::ProducerFenced { producer_id: producer.id(), epoch: producer.epoch, current })
     }
 
-    /// The same by what this host has appended; or the later epoch that has fenced it.
+    /// Returns a named producer's sequence state according to the local log. If the producer is fenced, returns the
+    /// newer epoch as the error.
     pub(crate) fn local_standing(&self, ids: &[i64], epoch: i16) -> Result<Standing, i16> {
         self.with_pen(|appender| appender.producers.states.standing(ids, epoch))
     }
 
-    /// Has a batch appended by this thread or by the one that is at it. Its completion says what became of it.
+    /// Submits a batch without waiting for the result, which is delivered through the request's completion. On a
+    /// standalone broker, this thread or the current holder of the append lock appends the batch.
     ///
-    /// Call [`tell`](Self::tell) when the caller's own locks are released.
+    /// The caller must call [`notify_waiters`](Self::notify_waiters) after releasing its own locks.
     pub(crate) fn submit(&self, mut submission: Submission) {
         match &self.replicated {
             None => self.pen.submit(submission),
@@ -335,33 +342,36 @@ impl Partition {
         }
     }
 
-    /// Has other hosts append a batch where this one expects their logs to end, and nowhere else. It does not wait.
+    /// Proposes a batch to the cluster, to be appended only if the log end offset is `expected`. Does not block.
     ///
     /// # Panics
-    /// If no other host has the partition.
+    /// If the partition is not replicated.
     pub(crate) fn submit_at(&self, expected: Offset, submission: Submission) {
-        let replicated = self.replicated.as_ref().expect("the caller has asked whether others have it");
+        let replicated = self.replicated.as_ref().expect("`submit_at` requires a replicated partition");
         replicated.submit(Some(expected), submission);
     }
 
-    /// Somebody will wait for what was submitted to reach the disk: has that begun behind. What is replicated is safe
-    /// once it is appended.
+    /// Starts a background fsync because a caller is going to wait for durability. Does nothing for a replicated
+    /// partition, whose records are durable once they are appended.
     pub(crate) fn hurry_disk(&self) {
         if self.replicated.is_none() {
             self.log().request_flush();
         }
     }
 
-    /// Takes the pen for something else than an append. It may have been used for others on the way, who have left by
-    /// now and rely on being told. With no lock held that a stranger's waker could want.
+    /// Runs `work` under the append lock and then notifies waiters. While holding the lock, this thread may also append
+    /// other threads' batches, and those threads rely on the notification. The caller must hold no lock that a user's
+    /// waker could need.
     fn with_pen<R>(&self, work: impl FnOnce(&mut Appender) -> R) -> R {
         let result = self.pen.with(work);
         self.tell();
         result
     }
 
-    /// Tells readers and tickets what has come to pass since. A waker is a stranger's code and may do anything, also
-    /// send to this very partition: so it runs under no lock. Whoever appended for others comes by here after it.
+    /// Wakes readers and the send futures of completed batches, and writes any producer snapshots that are due.
+    ///
+    /// A waker is user code and may even send to this partition, so no lock may be held. Every thread that has held the
+    /// append lock must call this afterwards.
     pub(crate) fn tell(&self) {
         self.shared.appended.notify_all();
         if self.snapshots.is_due() {
@@ -372,15 +382,15 @@ impl Partition {
         }
     }
 
-    /// A buffer that was used before, if there is one.
+    /// Takes a batch buffer from the pool, if one is available.
     pub(crate) fn buffer(&self) -> Option<Vec<u8>> {
         self.shared.buffers.pop()
     }
 
-    /// Waits until what ends at `end` is as safe as `acks` says.
+    /// Blocks until the records before `end` are as durable as `acks` requires.
     ///
     /// # Errors
-    /// [`Error::Fenced`] if a sync failed.
+    /// [`Error::Fenced`] if an fsync failed.
     pub(crate) fn wait_for(&self, acks: Acks, end: Offset) -> Result<()> {
         match acks {
             Acks::Appended => Ok(()),
@@ -388,7 +398,7 @@ impl Partition {
         }
     }
 
-    /// News for those who see this much of the log.
+    /// Returns the [`Notify`] that fires when the high watermark for `visibility` advances.
     pub(crate) fn news(&self, visibility: Visibility) -> &Notify {
         match visibility {
             Visibility::Committed => &self.shared.appended,
@@ -397,29 +407,29 @@ impl Partition {
         }
     }
 
-    /// Returns the index of its transaction markers and aborted records.
+    /// Returns the index of the partition's transaction markers and aborted records.
     pub(crate) fn transactions(&self) -> &TransactionIndex {
         &self.shared.transactions
     }
 
-    /// Notes that offsets were passed over.
+    /// Adds `offsets` to the metric of skipped offsets.
     pub(crate) fn count_skipped(&self, offsets: u64) {
         self.shared.skipped.add(offsets);
     }
 
-    /// Notes that somebody has read so many bytes of batches.
+    /// Adds `bytes` to the metric of batch bytes read.
     pub(crate) fn count_read(&self, bytes: usize) {
         self.shared.bytes_read.add(bytes as u64);
     }
 
-    /// Has `holder` asked for what it holds before the partition closes.
+    /// Registers a producer's pending batch, so that it is submitted before the partition closes.
     pub(crate) fn add_holder(&self, holder: Weak<dyn Holder>) {
         let mut holders = self.holders.lock();
         holders.retain(|holder| holder.strong_count() > 0);
         holders.push(holder);
     }
 
-    /// Has everybody submit what they hold back.
+    /// Submits the pending batches of all producers.
     pub(crate) fn gather(&self) {
         let holders: Vec<_> = self.holders.lock().iter().filter_map(Weak::upgrade).collect();
         for holder in holders {
@@ -427,7 +437,7 @@ impl Partition {
         }
     }
 
-    /// Takes nothing from now on, syncs what there is, and notes that the log was closed in order.
+    /// Closes the partition: rejects further appends, fsyncs the log and marks it as cleanly closed.
     ///
     /// # Errors
     /// [`Error::Fenced`], [`Error::Io`].
@@ -439,30 +449,30 @@ impl Partition {
                 let end = appender.log.end();
                 (end, self.snapshots.print(&appender.producers.states, end))
             });
-            // Where this fails the next session walks the log.
+            // If this fails, the next open rebuilds the producer state by scanning the log.
             let _ = self.snapshots.write_now(end, &snapshot);
         }
         self.snapshots.abandon();
         let closed = log.close();
-        // Whoever waits for news is to find out that there will be none.
+        // Wake all waiters so that they see that the partition is closed.
         self.news(Visibility::Committed).notify_all();
         self.log().flush().synced().notify_all();
         closed
     }
 
-    /// Nobody uses the topic any more, and the directory's lock is about to be given back: what producers still hold
-    /// is appended, and from then on neither they nor the threads behind touch what the next broker finds.
+    /// Shuts the partition down without an fsync, just before the directory lock is released. Pending batches are
+    /// appended first. Afterwards neither producers nor background threads touch the files.
     pub(crate) fn abandon(&self) {
         self.stop();
         self.snapshots.abandon();
         self.local_log().abandon();
     }
 
-    /// Begins a new segment if the last one is too old, or if all in it is and the log still ends at `expired`; the old
-    /// one is put to rest. Whether it did.
+    /// Rolls the log if the active segment has reached its maximum age, or if all its records have expired and the log
+    /// still ends at `expired`. Fsyncs the sealed segment and returns whether the log was rolled.
     ///
     /// # Errors
-    /// As [`LogWriter::append`].
+    /// The errors of [`LogWriter::append`].
     pub(crate) fn roll_if_old(&self, now: Timestamp, expired: Option<Offset>) -> Result<bool> {
         let log = self.local_log();
         let rolled = self.with_pen(|appender| match appender.is_closed {
@@ -476,15 +486,16 @@ impl Partition {
         Ok(has_rolled)
     }
 
-    /// The topic was deleted: what is held back comes back, nothing is taken or written from now on, and everybody who
-    /// waits is told.
+    /// Shuts the partition down because its topic was deleted: fails pending batches, rejects further appends, stops
+    /// all writes and wakes every waiter.
     pub(crate) fn end_deleted(&self) {
         self.snapshots.abandon();
         self.log().end_deleted();
         if self.log().remote().is_some() {
             self.local_log().end_deleted();
         }
-        // A sender may hold its batch while it waits for whoever deletes here. What lingers is refused when it is due.
+        // In a cluster, a sender may hold its batch's lock while it waits for this thread, so submitting the batch
+        // could deadlock. The batch is rejected when its linger time expires instead.
         if !self.is_replicated() {
             self.gather();
         }
@@ -492,7 +503,7 @@ impl Partition {
         self.news(Visibility::Committed).notify_all();
     }
 
-    /// Takes what is held back, and nothing after it.
+    /// Appends all pending batches and rejects any later appends.
     fn stop(&self) {
         self.gather();
         self.with_pen(|appender| appender.is_closed = true);
@@ -521,7 +532,7 @@ impl Partition {
 }
 
 impl Summary for Partition {
-    /// What is known of producers is no longer to be had from the log.
+    /// Persists a producer snapshot, because the producer state can no longer be rebuilt from the deleted records.
     fn before_losing(&self, end: Offset) -> Result<()> {
         if self.snapshots.has_until(end) || seeded_bug!("idempotence_lost_with_records") {
             return Ok(());
@@ -543,7 +554,7 @@ impl fmt::Debug for Partition {
 
 #[cfg(test)]
 mod tests {
-    //! A ticket that nobody tells waits for ever, although its record is in the log.
+    //! Tests that send futures are woken. One that is not woken would wait for ever, although its record is in the log.
 
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::task::{Wake, Waker};
@@ -568,7 +579,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_had_the_pen_for_something_else_tells_of_what_it_wrote_for_others() {
+    fn append_lock_holder_notifies_batches_of_other_threads() {
         let partition = partition();
         let (completion, woken) = (Arc::new(Completion::new()), Arc::new(Woken::default()));
         let mut waiting = Waiting::new(completion.done());
@@ -582,7 +593,7 @@ mod tests {
         };
         partition.with_pen(|_| {
             std::thread::scope(|scope| drop(scope.spawn(submit)));
-            assert!(!completion.is_known(), "the pen is ours");
+            assert!(!completion.is_known(), "this thread still holds the append lock");
         });
         assert_eq!((completion.is_known(), woken.0.load(Ordering::SeqCst)), (true, 1));
     }

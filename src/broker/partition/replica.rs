@@ -1,5 +1,5 @@
-//! What a node of a cluster does to its copy of a partition: it applies what was decided, copies what it lacks, and gives
-//! it up.
+//! Operations of a cluster node on its replica of a partition: applying committed entries, copying missing batches, and
+//! removing the replica.
 
 use std::sync::Arc;
 
@@ -12,10 +12,10 @@ use crate::log::proxy::Remote;
 use crate::log::writer::Appending;
 
 impl Partition {
-    /// Has it read from other hosts from now on, and empties the local log.
+    /// Removes the local replica: switches readers to a proxy and empties the local log.
     ///
     /// # Errors
-    /// As [`Log::discard`](crate::log::Log::discard).
+    /// The errors of [`Log::discard`](crate::log::Log::discard).
     pub(crate) fn discard(self: &Arc<Self>) -> Result<()> {
         let others = &self.replicated.as_ref().expect("only replicas are discarded").others;
         self.with_pen(|appender| {
@@ -34,32 +34,33 @@ impl Partition {
         })
     }
 
-    /// Has the local log read from now on: it has caught up.
+    /// Switches readers from the proxy to the local log, once that has caught up.
     pub(crate) fn read_locally(&self) {
         if self.log().remote().is_some() {
             self.with_pen(|appender| self.log().give_way_to(Arc::clone(&appender.log)));
         }
     }
 
-    /// Appends what all hosts have decided to append.
+    /// Appends a batch that the cluster has committed to the local log.
     ///
     /// # Errors
-    /// As [`append_at`](Self::append_at); [`Error::InvalidRecord`] if it is not one batch of so many offsets.
+    /// The errors of [`append_at`](Self::append_at), or [`Error::InvalidRecord`] if the bytes are not exactly one batch
+    /// with the stated number of offsets.
     pub(crate) fn apply(&self, expected: Option<Offset>, appending: Appending<'_>) -> Result<Offset> {
         let invalid = |what: String| Error::InvalidRecord { what };
         let batch = BatchView::parse(appending.bytes).map_err(|error| invalid(error.to_string()))?;
         let offsets = batch.header().end_offset() - batch.header().base_offset;
         if batch.bytes().len() != appending.bytes.len() || offsets != u64::from(appending.count) {
-            return Err(invalid(format!("it is not one batch of {} offsets", appending.count)));
+            return Err(invalid(format!("expected exactly one batch of {} offsets", appending.count)));
         }
         self.with_pen(|appender| appender.append_at(expected, appending))
     }
 
-    /// Takes over a batch that other replicas have at these offsets, unless it is here. It is as if a restart had come
-    /// after it: that it was decided is still to be told.
+    /// Appends a batch copied from another replica at `offsets`, unless the local log already has it. The apply
+    /// position does not advance: as after a restart, the batch's Raft entry is still to be applied.
     ///
     /// # Errors
-    /// As [`LogWriter::append`](crate::log::writer::LogWriter::append).
+    /// The errors of [`LogWriter::append`](crate::log::writer::LogWriter::append).
     pub(crate) fn copy(&self, offsets: std::ops::Range<Offset>, appending: Appending<'_>) -> Result<()> {
         const FILLED_AT_ONCE: u64 = 1 << 30;
         self.with_pen(|appender| {
@@ -68,9 +69,9 @@ impl Partition {
                 return Ok(());
             }
             appender.again.get_or_insert(here);
-            // Batches begin at the same offsets everywhere, but for the fillers below.
+            // Batch boundaries are identical on all replicas, except for the filler batches written below.
             let offsets = if offsets.start < here { offsets.end..offsets.end } else { offsets };
-            // Compaction or retention has left nothing there.
+            // Fill the gap that compaction or retention has left.
             while appender.log.end() < offsets.start {
                 let count = (offsets.start - appender.log.end()).min(FILLED_AT_ONCE) as u32;
                 let (bytes, max_timestamp) = (&mut filler(count)[..], appending.max_timestamp);
@@ -84,15 +85,15 @@ impl Partition {
         })
     }
 
-    /// Has the log go up to `end` at least, with offsets that no record has.
+    /// Extends the log to at least `end` with filler batches that hold no records.
     ///
     /// # Errors
-    /// As [`copy`](Self::copy).
+    /// The errors of [`copy`](Self::copy).
     pub(crate) fn skip_to(&self, end: Offset) -> Result<()> {
         self.copy(end..end, Appending { bytes: &mut [], count: 0, max_timestamp: Timestamp(0) })
     }
 
-    /// How far this replica is.
+    /// Returns this replica's log start offset, apply position and producer state.
     pub(crate) fn point(&self) -> ReplicaPoint {
         self.with_pen(|appender| {
             let (end, states) = (appender.end(), &appender.producers.states);
@@ -101,10 +102,12 @@ impl Partition {
         })
     }
 
-    /// Lets a producer write in a transaction until its marker comes, when all hosts have decided that.
+    /// Applies a committed entry that allows a producer to write transactional batches until its next transaction
+    /// marker.
     ///
     /// # Errors
-    /// As [`OpenTransactions::admit`](crate::broker::partition::producer_state::transactions::OpenTransactions::admit).
+    /// The errors of
+    /// [`OpenTransactions::admit`](crate::broker::partition::producer_state::transactions::OpenTransactions::admit).
     pub(crate) fn apply_admission(&self, producer_id: i64, epoch: i16, coordinator: i32) -> Result<()> {
         self.with_pen(|appender| appender.producers.states.transactions.admit(producer_id, epoch, coordinator))
     }

@@ -1,9 +1,11 @@
-//! The seam to other hosts: what a broker alone would do at once, one of several has decided by most of them first.
+//! The interface between the broker and the cluster. A standalone broker applies a write directly; a cluster node
+//! commits it through Raft first.
 //!
-//! What was decided comes back to each of them in the same order, also after a restart, when some of it was done
-//! before. Then [`Partition::apply`](crate::broker::partition::Partition::apply) and
-//! [`Registry::apply`](crate::broker::topic::registry::Registry::apply) do it, and must come to the same everywhere: they look at what
-//! was decided and at what has come of all before it, never at a clock, a file's size or a setting of this host.
+//! Every replica receives the committed entries in the same order. After a restart, it also receives some that it has
+//! already applied. [`Partition::apply`](crate::broker::partition::Partition::apply) and
+//! [`Registry::apply`](crate::broker::topic::registry::Registry::apply) apply them and must be deterministic: they may
+//! depend on the entry and on the state built from earlier entries, but never on a clock, a file size or a node's own
+//! settings.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,75 +20,78 @@ use crate::log::proxy::Source;
 use crate::log::writer::Appending;
 use crate::platform::time::{Clock, Deadline};
 
-/// Which partition, whatever its topic is called.
+/// A partition's topic ID and partition number, which identify it independently of the topic name.
 pub(crate) type Place = (TopicId, PartitionId);
 
-/// The other hosts, for the partitions and the list of topics of this one.
+/// The cluster as the broker sees it: replicates writes to partitions and changes to the topic list.
 pub(crate) trait Replication: Send + Sync + fmt::Debug {
-    /// Has a batch appended by all, at `expected` and nowhere else if that is given. It does not wait: the completion
-    /// is told what has come of it.
+    /// Proposes a batch to `shard`. If `expected` is given, the batch is appended only at that offset. Does not block:
+    /// the result is delivered through the request's completion.
     fn submit(&self, shard: u32, place: Place, expected: Option<Offset>, submission: Submission);
 
-    /// The same for batches of the first shard: all of them, or none if the first would not lie at `expected`. The
-    /// completion is told of the first.
+    /// Proposes an atomic batch to the metadata shard without blocking. All its partition batches are appended, or none
+    /// if the first would not start at `expected`. `completion` receives the result of the first.
     fn submit_atomic(&self, expected: Option<Offset>, parcels: Vec<Parcel>, completion: Arc<Completion>);
 
-    /// Has something else changed, and waits until it is so here. Whether it is: it is not if another change came first
-    /// that this one did not know of.
+    /// Proposes a control command and blocks until this node has applied it. Returns `false` if the command had no
+    /// effect because a conflicting one was committed first.
     ///
     /// # Errors
-    /// What [`Registry::apply`](crate::broker::topic::registry::Registry::apply) says, or that no majority has decided in time.
+    /// The errors of [`Registry::apply`](crate::broker::topic::registry::Registry::apply), or a timeout if a quorum
+    /// does not commit the command.
     fn change(&self, shard: u32, change: Change) -> Result<bool>;
 
-    /// The same for several things at once, each with the shard that decides on it. Where it fails some of it may be so.
+    /// Proposes several control commands, each to its shard, and blocks until all are done. This is not atomic: after
+    /// an error, some of them may have been applied.
     ///
     /// # Errors
-    /// As [`change`](Self::change).
+    /// The errors of [`change`](Self::change).
     fn change_all(&self, changes: Vec<(u32, Change)>) -> Result<()>;
 
-    /// Since which election this host coordinates what one of all does: groups, the offsets they commit, the names of
-    /// producers. `None` while another does, or nobody.
+    /// Returns the Raft term in which this node became the coordinator of groups, committed offsets and producer names.
+    /// Returns `None` if this node is not the coordinator.
     fn term(&self) -> Option<u64>;
 
-    /// Whether this host leads a shard, as far as it knows.
+    /// Returns whether this node believes that it leads `shard`.
     fn leads(&self, _shard: u32) -> bool {
         false
     }
 
-    /// Whether every replica of a shard has all that was decided until a moment ago.
+    /// Returns whether every replica of `shard` was in sync at the last check.
     fn are_all_in_sync(&self, _shard: u32) -> bool {
         false
     }
 
-    /// Whether most hosts are in touch with this one: else nothing is decided that somebody asks for here.
+    /// Returns whether this node can reach a quorum. Without one, its proposals cannot be committed.
     fn has_majority(&self) -> bool {
         true
     }
 
-    /// How a partition goes on that is opened here.
+    /// Returns the replication state with which a partition is opened on this node.
     fn replica(&self, partition: &TopicPartition, place: Place) -> Replica;
 
-    /// Whether all that is here is others', and this host decides nothing with them.
+    /// Returns whether this broker is a cluster client, which stores no data and is not a cluster member.
     fn is_visitor(&self) -> bool {
         false
     }
 }
 
-/// A partition's part in it: who decides on it.
+/// A replicated partition's handle for proposing writes to its shard.
 #[derive(Clone, Debug)]
 pub(crate) struct Replicated {
     pub(crate) by: Arc<dyn Replication>,
-    /// Those who decide together on some of all partitions. The first decides on topics besides.
+    /// The shard (Raft group) that replicates the partition. Shard 0 also holds the topic metadata.
     pub(crate) shard: u32,
     pub(crate) place: Place,
     pub(crate) others: Arc<dyn OtherReplicas>,
 }
 
 impl Replicated {
-    /// Has a batch appended by all, and waits for its first offset.
+    /// Proposes a batch, blocks until it is committed and returns its base offset.
     ///
     /// # Errors
-    /// As [`Partition::apply`](crate::broker::partition::Partition::apply), or that no majority has decided in time.
+    /// The errors of [`Partition::apply`](crate::broker::partition::Partition::apply), or a timeout if a quorum does
+    /// not commit the batch.
     pub(crate) fn append(&self, expected: Option<Offset>, appending: Appending<'_>) -> Result<Offset> {
         let Appending { bytes, count, max_timestamp } = appending;
         let completion = Arc::new(Completion::new());
@@ -96,32 +101,33 @@ impl Replicated {
         Ok(end.expect("there is no deadline")? - u64::from(count))
     }
 
-    /// As [`Replication::submit`].
+    /// Proposes a batch for this partition without blocking; see [`Replication::submit`].
     pub(crate) fn submit(&self, expected: Option<Offset>, submission: Submission) {
         self.by.submit(self.shard, self.place, expected, submission);
     }
 
-    /// Has everything before an offset let go of by all.
+    /// Deletes the records before offset `before` on all replicas.
     ///
     /// # Errors
-    /// As [`Replication::change`].
+    /// The errors of [`Replication::change`].
     pub(crate) fn trim(&self, before: Offset) -> Result<()> {
         self.by.change(self.shard, Change::Trim { place: self.place, before }).map(drop)
     }
 
-    /// Has only this epoch of a producer taken by all from now on.
+    /// Fences all epochs of a producer before `epoch` on all replicas.
     ///
     /// # Errors
-    /// As [`Replication::change`].
+    /// The errors of [`Replication::change`].
     pub(crate) fn raise_epoch(&self, producer_id: i64, epoch: i16) -> Result<()> {
         self.by.change(self.shard, Change::RaiseEpoch { place: self.place, producer_id, epoch }).map(drop)
     }
 }
 
-/// Has a producer's transaction taken by all hosts of these partitions until it is ended.
+/// Adds `partitions` to a producer's transaction, so that all their replicas accept its batches until the transaction
+/// ends.
 ///
 /// # Errors
-/// As [`Replication::change_all`].
+/// The errors of [`Replication::change_all`].
 pub(crate) fn admit(partitions: &[&Replicated], producer_id: i64, epoch: i16, coordinator: i32) -> Result<()> {
     let admission = |partition: &&Replicated| {
         (partition.shard, Change::Admit { place: partition.place, producer_id, epoch, coordinator })
@@ -130,7 +136,7 @@ pub(crate) fn admit(partitions: &[&Replicated], producer_id: i64, epoch: i16, co
     partitions.first().map_or(Ok(()), |first| first.by.change_all(admissions))
 }
 
-/// What may be changed beside appending.
+/// A replicated command other than an append.
 #[derive(Clone, Debug)]
 pub(crate) enum Change {
     Create {
@@ -148,54 +154,56 @@ pub(crate) enum Change {
         name: TopicName,
         id: TopicId,
     },
-    /// Lets go of what lies before an offset.
+    /// Deletes a partition's records before an offset.
     Trim {
         place: Place,
         before: Offset,
     },
-    /// Has only this epoch of a producer taken from now on.
+    /// Fences all epochs of a producer before `epoch` in a partition.
     RaiseEpoch {
         place: Place,
         producer_id: i64,
         epoch: i16,
     },
-    /// Lets a producer write in a transaction until that is ended.
+    /// Allows a producer to write transactional batches to a partition until the transaction ends.
     Admit {
         place: Place,
         producer_id: i64,
         epoch: i16,
-        /// The election of who coordinates transactions.
+        /// The epoch of the transaction coordinator that sent the command.
         coordinator: i32,
     },
 }
 
-/// How a partition goes on that other hosts have too.
+/// The replication state with which a node opens a replicated partition.
 #[derive(Clone, Debug)]
 pub(crate) struct Replica {
     pub(crate) shard: u32,
-    /// Stands at the time of what is being done: the same on all hosts.
+    /// A clock that shows the time of the Raft entry being applied, and so reads alike on all replicas.
     pub(crate) clock: Clock,
-    /// Where it stood when that was last noted; what was decided since comes again.
+    /// The replica's state in the last Raft snapshot. The entries committed after it are replayed.
     pub(crate) point: ReplicaPoint,
     pub(crate) others: Arc<dyn OtherReplicas>,
-    /// It is read from the others.
+    /// Whether the partition is read from other nodes through a proxy.
     pub(crate) is_remote: bool,
 }
 
-/// The hosts that have a partition, for one that may not.
+/// The interface for reading a partition and its producer state from the nodes that store it.
 pub(crate) trait OtherReplicas: Source {
-    /// How the producer with these ids stands there, or the later epoch that has fenced it.
+    /// Fetches the sequence state of the named producer that has used `ids`. If the producer is fenced, the inner error
+    /// is the newer epoch.
     ///
     /// # Errors
-    /// [`Error::Timeout`](crate::common::error::Error::Timeout).
+    /// [`Error::Timeout`](crate::common::error::Error::Timeout) if no replica responds.
     fn standing(&self, ids: &[i64], epoch: i16) -> Result<Result<Standing, i16>>;
 }
 
-/// How far a partition was when everything up to some decision was done, and what was known of its producers.
+/// A partition's offsets and producer state as of one applied Raft entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct ReplicaPoint {
     pub(crate) start: Offset,
     pub(crate) end: Offset,
-    /// As [`Snapshots`](crate::broker::partition::producer_state::snapshot::Snapshots) print it; empty where there were none.
+    /// The producer state as encoded by [`Snapshots`](crate::broker::partition::producer_state::snapshot::Snapshots),
+    /// or empty if there were no producers.
     pub(crate) producers: Vec<u8>,
 }

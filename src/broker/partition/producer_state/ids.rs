@@ -1,12 +1,13 @@
-//! Ids of producers. The same name in the same topic has the same id after every restart, and each time it is opened an
-//! epoch of its own, so that an older instance can be told from it (F-19). Kafka's clients have no names, and get an id
-//! that nobody has had.
+//! Allocation of producer IDs and epochs (F-19).
 //!
-//! One small file, written anew each time a name is opened and synced before the epoch is used: so no epoch is given
-//! twice, and no id to two names. The file is made when the first producer comes. Ids without a name are counted by the
-//! same counter, from 0 on instead of from [`NAMED`]; the file is written once for many of them.
+//! A named producer keeps its ID within a topic across restarts, and gets a new epoch each time it is opened, which
+//! fences older instances. Kafka clients have no names and get a fresh ID.
 //!
-//! Where several hosts share their topics they share this too, and a [`Keeper`] has it instead of the file.
+//! The table is one small file, created for the first producer. It is rewritten and fsynced whenever a name is opened,
+//! before the epoch is used. So no epoch is issued twice, and no ID goes to two names. Unnamed IDs come from the same
+//! counter, offset to start at 0 instead of [`NAMED`]. They are reserved in blocks, with one write per block.
+//!
+//! In a cluster, a [`ProducerIdStore`] holds the shared table instead of the file.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,60 +23,62 @@ use crate::platform::fs::Fs;
 use crate::platform::fs::replace::replace_file;
 use crate::platform::sync::plain::Mutex;
 
-/// The file (F-19), in the broker's directory.
+/// The name of the producer ID file (F-19) in the broker's data directory.
 pub(crate) const PRODUCERS: &str = "producers";
 /// The prefix of an empty file whose name ends in the `next` of a durable `producers`. It exposes a lost or outdated one.
 pub(crate) const NEXT_ID_MARKER: &str = "next-producer-id-";
 const PRODUCERS_NEW: &str = "producers.new";
 const FIRST_LINE: &str = "headwater producers "; // F-19: followed by the version
 const VERSION: u32 = 1; // F-18
-/// Ids without a name that are noted as given at once. Those that are not given when the process ends never are.
+/// The number of unnamed IDs reserved with one write. Reserved IDs that are unused when the process exits are never
+/// issued.
 const UNNAMED_AT_ONCE: i64 = 1000;
-/// Names that a topic keeps; what is known of them is kept for ever.
+/// The maximum number of producer names per topic. Names never expire.
 const NAMES_MAX: usize = 10_000;
 
-/// Who a producer is.
+/// A named producer's IDs and current epoch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Identity {
-    /// All ids that the name has had, the last of them now. One lasts for 32,768 epochs.
+    /// All IDs that the name has had, ending with the current one. Each ID lasts for 32,768 epochs.
     pub(crate) ids: Vec<i64>,
     pub(crate) epoch: i16,
 }
 
 impl Identity {
-    /// The id that it has now.
+    /// Returns the producer's current ID.
     pub(crate) fn id(&self) -> i64 {
-        *self.ids.last().expect("a name has an id from the first")
+        *self.ids.last().expect("a producer name has at least one ID")
     }
 }
 
-/// The named producers of one broker.
+/// The producer ID allocator of one broker.
 #[derive(Debug)]
 pub(crate) struct ProducerIds {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
-    /// Read when the first producer comes. Guards the table and the file.
+    /// The table, loaded on first use. The lock also protects the file.
     table: Mutex<Option<Table>>,
-    /// Ids without a name that are noted as given and are not. Held while more are noted; the table is locked under it.
+    /// The unnamed IDs that are reserved and not yet issued. The lock is held while a new block is reserved. Lock
+    /// order: this lock, then `table`.
     unnamed: Mutex<Range<i64>>,
-    /// Who has the table, if not the file.
+    /// The cluster-wide store that holds the table instead of the file, if there is one.
     pub(in crate::broker) keeper: OnceLock<Weak<dyn Keeper>>,
 }
 
-/// Keeps the table for several hosts.
+/// The storage for a producer ID table that all nodes of a cluster share.
 pub(crate) trait Keeper: Send + Sync + fmt::Debug {
-    /// Changes the table as it is now, and returns when that is noted. `change` is called again where another host was
-    /// faster.
+    /// Applies `change` to the current table and blocks until the result is committed. If another node changes the
+    /// table first, `change` is called again.
     ///
     /// # Errors
-    /// Those of `change`, with nothing changed; [`Error::Timeout`] without a majority.
+    /// The error of `change`, in which case the table is unchanged, or [`Error::Timeout`] without a quorum.
     fn change(&self, change: &mut dyn FnMut(&mut Table) -> Result<()>) -> Result<()>;
 }
 
-/// All names and their identities.
+/// The producer ID table: the next free ID, and the ID and epoch of every producer name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Table {
-    /// The id of the next new name; less [`NAMED`], that of the next producer without one.
+    /// The ID for the next new name. Subtracting [`NAMED`] gives the next unnamed ID.
     pub(crate) next: i64,
     pub(crate) names: BTreeMap<(TopicId, String), Identity>,
 }
@@ -85,21 +88,21 @@ impl ProducerIds {
         Self { fs, dir, table: Mutex::new(None), unnamed: Mutex::new(0..0), keeper: OnceLock::new() }
     }
 
-    /// Opens a name: its id, and an epoch that it never had.
+    /// Returns the producer ID registered under `name`, allocating one if needed, with a new epoch.
     ///
     /// # Errors
-    /// [`Error::InvalidName`]; [`Error::InvalidConfig`] if the topic has as many names as it may have;
-    /// [`Error::NotADataDirectory`] for a file that makes no sense, [`Error::UnsupportedVersion`], [`Error::Io`].
+    /// [`Error::InvalidName`]; [`Error::InvalidConfig`] if the topic has reached its limit of producer names;
+    /// [`Error::NotADataDirectory`] if the file is malformed; [`Error::UnsupportedVersion`]; [`Error::Io`].
     pub(crate) fn open(&self, topic: TopicId, name: &str) -> Result<Identity> {
         check_name("producer name", name)?;
-        // If this fails the epoch is not used, and not given again either.
+        // If the write fails, the epoch is neither used nor issued again.
         self.change(|table| table.open(topic, name))
     }
 
-    /// An id below [`NAMED`] that nobody has had. Waits for the disk once for many of them.
+    /// Allocates a fresh producer ID below [`NAMED`]. Blocks on an fsync once per block of IDs.
     ///
     /// # Errors
-    /// As [`open`](Self::open).
+    /// Fails if the producer ID table cannot be read or persisted.
     pub(crate) fn unnamed(&self) -> Result<i64> {
         let mut unnamed = self.unnamed.lock();
         if unnamed.is_empty() {
@@ -109,10 +112,10 @@ impl ProducerIds {
                 Ok(first..first + UNNAMED_AT_ONCE)
             })?;
         }
-        Ok(unnamed.next().expect("there are some"))
+        Ok(unnamed.next().expect("a block of IDs is reserved"))
     }
 
-    /// Changes the table, and notes it durably.
+    /// Applies `change` to the table and persists the result.
     fn change<R>(&self, change: impl Fn(&mut Table) -> Result<R>) -> Result<R> {
         if let Some(keeper) = self.keeper.get() {
             let keeper = keeper.upgrade().ok_or(Error::Closed { what: "the broker" })?;
@@ -121,7 +124,7 @@ impl ProducerIds {
                 changed = Some(change(table)?);
                 Ok(())
             })?;
-            return Ok(changed.expect("a keeper changes the table or says why not"));
+            return Ok(changed.expect("a store that succeeds has called `change`"));
         }
         let mut slot = self.table.lock();
         let table = match &mut *slot {
@@ -135,7 +138,7 @@ impl ProducerIds {
 
     fn write(&self, table: &Table) -> Result<()> {
         replace_file(&*self.fs, &self.dir, PRODUCERS_NEW, &self.dir.join(PRODUCERS), print(table).as_bytes())?;
-        // A marker that lags behind only detects less.
+        // A stale marker is safe: it only detects fewer outdated files.
         let _ = self.mark_next_id(table.next);
         Ok(())
     }
@@ -149,7 +152,7 @@ impl ProducerIds {
         }
     }
 
-    /// A topic is gone, and its names with it. Where this fails they stay, and harm nothing.
+    /// Removes the producer names of a deleted topic. Errors are ignored, because leftover names are harmless.
     pub(crate) fn forget(&self, topic: TopicId) {
         if self.keeper.get().is_some() {
             return;
@@ -166,10 +169,10 @@ impl ProducerIds {
         }
     }
 
-    /// Refuses whoever had a name before it was opened again.
+    /// Checks that `identity` is still the current ID and epoch of the producer `name`.
     ///
     /// # Errors
-    /// [`Error::ProducerFenced`].
+    /// [`Error::ProducerFenced`] if the name has been opened again since.
     pub(crate) fn check(&self, topic: TopicId, name: &str, identity: &Identity) -> Result<()> {
         let compare = |table: &Table| match table.names.get(&(topic, name.to_owned())) {
             Some(current) if current != identity => {
@@ -185,7 +188,8 @@ impl ProducerIds {
     }
 
     fn read(&self) -> Result<Table> {
-        // At random: should the file ever be lost, what partitions know of its ids is not taken for a new name's.
+        // Start at a random ID, so that after a loss of the file a new name does not inherit an old ID's state in the
+        // partitions.
         Ok(read_file(&*self.fs, &self.dir)?.unwrap_or_else(|| Table::new(self.fs.random())))
     }
 }
@@ -201,7 +205,7 @@ pub(crate) fn read_file(fs: &dyn Fs, dir: &Path) -> Result<Option<Table>> {
 }
 
 impl Table {
-    /// No names, and ids from `random` on.
+    /// Creates an empty table whose first ID is derived from `random`.
     pub(crate) fn new(random: u64) -> Self {
         Self { next: NAMED + (random >> 3).cast_signed(), names: BTreeMap::new() }
     }
@@ -210,8 +214,7 @@ impl Table {
         let key = (topic, name.to_owned());
         let Self { next, names } = self;
         if !names.contains_key(&key) && names.keys().filter(|(of, _)| *of == topic).count() >= NAMES_MAX {
-            let limit =
-                format!("a topic has at most {NAMES_MAX} names and keeps them for ever; take one of them again");
+            let limit = format!("a topic has at most {NAMES_MAX} names and they never expire; reuse an existing name");
             return Err(Error::InvalidConfig { setting: "producer name", value: name.into(), limit });
         }
         let mut new_id = || {
@@ -228,7 +231,8 @@ impl Table {
     }
 }
 
-/// F-19: first line, the next id, one line a name, last line the CRC-32 of all before it.
+/// Encodes the table (F-19): a header line, the next ID, one line per name, and a last line with the CRC-32 of all
+/// preceding bytes.
 fn print(table: &Table) -> String {
     let mut text = format!("{FIRST_LINE}{VERSION}\nnext {}\n", table.next);
     for ((topic, name), identity) in &table.names {
@@ -246,7 +250,7 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<Table> {
     };
     let text = std::str::from_utf8(bytes).map_err(|_| refuse("is not text"))?;
     let version = text.lines().next().and_then(|line| line.strip_prefix(FIRST_LINE));
-    let version = version.ok_or_else(|| refuse("does not begin as it should"))?;
+    let version = version.ok_or_else(|| refuse("has no valid header line"))?;
     match version.parse::<u32>() {
         Ok(VERSION) => {}
         Ok(found) => return Err(Error::UnsupportedVersion { path: path.into(), found, supported: VERSION }),
@@ -255,22 +259,22 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<Table> {
     let end = text.strip_suffix('\n').and_then(|text| text.rfind('\n')).map_or(0, |end| end + 1);
     let (body, last) = text.split_at(end);
     if last != format!("crc32 {:08x}\n", crc32fast::hash(body.as_bytes())) {
-        return Err(refuse("is damaged: its checksum does not hold; restore it from a copy"));
+        return Err(refuse("is corrupt: checksum mismatch; restore it from a backup"));
     }
-    let strange = || refuse("names a producer in a way that is not understood");
+    let strange = || refuse("contains a malformed line");
     let mut lines = body.lines().skip(1);
     let next = lines.next().and_then(|line| line.strip_prefix("next ")?.parse().ok()).ok_or_else(strange)?;
     let names = lines.map(|line| parse_producer(line).ok_or_else(strange)).collect::<Result<_>>()?;
     Ok(Table { next, names })
 }
 
-/// The line of a name, without its end.
+/// Formats one producer name's line of the table, without the line break.
 pub(crate) fn print_producer(topic: TopicId, name: &str, Identity { ids, epoch }: &Identity) -> String {
     let ids: Vec<_> = ids.iter().map(i64::to_string).collect();
     format!("producer {topic} {name} epoch={epoch} ids={}", ids.join(","))
 }
 
-/// Reads it back; `None` if it is none.
+/// Parses a line written by `print_producer`. Returns `None` if it is malformed.
 pub(crate) fn parse_producer(line: &str) -> Option<((TopicId, String), Identity)> {
     let mut words = line.strip_prefix("producer ")?.split(' ');
     let topic = TopicId(u128::from_str_radix(words.next()?, 16).ok()?);
@@ -294,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_keeps_its_id_and_gets_a_new_epoch_over_restarts_and_power_cuts() {
+    fn name_keeps_id_and_bumps_epoch_across_crashes() {
         let machine = Simulated::new(3);
         machine.create_dir(Path::new("/data")).and_then(|()| machine.sync_dir(Path::new("/"))).expect("made");
         let first = ids(&machine);
@@ -311,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_without_a_name_is_given_once_whatever_happens_between() {
+    fn unnamed_ids_are_unique_across_crashes() {
         let machine = Simulated::new(3);
         machine.create_dir(Path::new("/data")).and_then(|()| machine.sync_dir(Path::new("/"))).expect("made");
         let first = ids(&machine);
@@ -329,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn an_epoch_that_could_not_be_noted_is_not_given_again() {
+    fn epoch_is_not_reissued_after_failed_write() {
         use crate::platform::fs::simulated::{Fault, FaultKind, OpKind};
         let machine = Simulated::memory();
         let ids = ids(&machine);
@@ -340,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn behind_the_last_epoch_comes_a_new_id_and_the_old_one_is_not_forgotten() {
+    fn exhausted_epoch_allocates_new_id_and_keeps_old() {
         let mut table = Table { next: NAMED, names: BTreeMap::new() };
         let first = table.open(ORDERS, "loader").expect("opened").id();
         table.names.values_mut().for_each(|identity| identity.epoch = i16::MAX);
@@ -349,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_is_read_back_as_it_was_written_and_no_changed_byte_goes_unnoticed() {
+    fn id_file_round_trips_and_detects_any_changed_byte() {
         let mut table = Table { next: NAMED + 9, names: BTreeMap::new() };
         table.open(ORDERS, "a").expect("opened");
         table.open(TopicId(u128::MAX), "b.c").expect("opened");
@@ -363,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_has_so_many_names_and_no_more() {
+    fn producer_names_per_topic_are_limited() {
         let mut table = Table { next: NAMED, names: BTreeMap::new() };
         let known = (0..NAMES_MAX).map(|number| ((ORDERS, number.to_string()), Identity { ids: vec![0], epoch: 0 }));
         table.names.extend(known);

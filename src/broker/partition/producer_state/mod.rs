@@ -1,12 +1,12 @@
-//! What a partition remembers of each idempotent producer, so that a batch that is sent again is not stored again.
+//! A partition's state for idempotent producers, which keeps a retried batch from being stored twice.
 //!
-//! A batch says who sent it (producer id and epoch) and which numbers its records have (base sequence), in the fields
-//! that Kafka's format has for it. [`state`] holds each producer's last batches and judges by Kafka's rules;
-//! [`snapshot`] keeps that beside the log, so that opening a partition walks no more of it than the last segments;
-//! [`ids`] gives each named producer its id and epoch; [`transactions`] says who may write in one.
+//! Each batch carries its producer ID, epoch and base sequence in the fields of Kafka's batch format. [`state`] holds
+//! each producer's last batches and checks sequences by Kafka's rules. [`snapshot`] persists that state next to the
+//! log, so that opening a partition scans only the last segments. [`ids`] assigns IDs and epochs to producers.
+//! [`transactions`] tracks which producers may write transactional batches.
 //!
-//! Truth is what the log holds. The state is a summary of a beginning of it, and never of more: after a power cut, a
-//! batch that was lost can be sent again, and one that was not is known.
+//! The log is the source of truth. The state always summarizes a prefix of the log, never more. So after a power loss,
+//! a lost batch can be sent again, and a surviving batch is recognized as a duplicate.
 
 pub(crate) mod transactions;
 pub(crate) mod state;

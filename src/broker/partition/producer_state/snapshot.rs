@@ -1,11 +1,12 @@
-//! The state beside the log: `<offset>.producers` says what all batches before that offset came to (F-20).
+//! Producer snapshots: the file `<offset>.producers` holds the producer state after all batches before that offset
+//! (F-20).
 //!
-//! - It is written when a segment was sealed and when the log is closed, and only **once all before its offset is on
-//!   the disk**: so no power cut leaves one that speaks of records the log has lost.
-//! - The first is written, and synced, before the first batch of any producer is appended. So a partition without one
-//!   has had no such producer, and opening it walks nothing.
-//! - The two newest are kept. One that is not whole is passed over, and the log is walked from the one before it, or
-//!   from its start.
+//! - A snapshot is taken when a segment is sealed and when the log is closed. It is written only **after all records
+//!   before its offset are fsynced**, so a power loss never leaves a snapshot that covers lost records.
+//! - The first snapshot is written and fsynced before the first idempotent batch is appended. A partition without a
+//!   snapshot has therefore never had an idempotent producer, and opening it needs no scan.
+//! - The two newest snapshots are kept. A corrupt one is skipped, and the log is scanned from the previous snapshot or
+//!   from the log start.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -25,7 +26,7 @@ use crate::storage::file_name::FileName;
 
 const MAGIC: &[u8; 8] = b"HWPRODS\0"; // F-20
 const VERSION: u32 = 2; // F-18
-/// Without open transactions: what a broker writes that is alone.
+/// The format version without open transactions, which a standalone broker always writes.
 const PLAIN_VERSION: u32 = 1; // F-18
 const CRC_AT: usize = 12;
 const SUMMED_FROM: usize = 16;
@@ -34,11 +35,12 @@ const ENTRY_LEN: usize = 40; // F-20: without its batches
 const BATCH_LEN: usize = 16;
 const HAS_NUMBER: u8 = 1;
 
-/// Written, synced, and then given its name.
+/// The name of the temporary file, which is written, fsynced and then renamed.
 const NEW: &str = "producers.new";
-/// Files that stay.
+/// The number of snapshot files to keep.
 const KEPT: usize = 2;
-/// Snapshots that may wait for the disk to have what they speak of. The newest takes the place of the one before it.
+/// The maximum number of snapshots that wait for their records to be fsynced. At the limit, a new snapshot replaces the
+/// newest waiting one.
 const WAITING_MAX: usize = 4;
 
 /// The snapshots of one partition.
@@ -47,32 +49,33 @@ pub(crate) struct Snapshots {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
     owner: Owner,
-    /// Some wait to be written. A hint for those who append.
+    /// Whether any snapshot waits to be written. Appenders use this as a lock-free hint.
     is_due: AtomicBool,
-    /// Those that wait, in order. Guards only itself.
+    /// The snapshots that wait to be written, in offset order. This is a leaf lock.
     waiting: Mutex<VecDeque<(Offset, Vec<u8>)>>,
-    /// What is in the directory. Held over I/O; nobody waits for it but the first producer's first batch and closing.
+    /// The snapshot files in the directory. The lock is held during I/O. Only the first idempotent batch, the deletion
+    /// of records and closing block on it.
     kept: Mutex<Kept>,
-    /// The directory is somebody else's by now.
+    /// Whether the directory has been released, so that no more files may be written.
     is_abandoned: AtomicBool,
 }
 
 #[derive(Debug)]
 struct Kept {
-    /// By offset, oldest first; also those that could not be read.
+    /// The offsets of the snapshot files in ascending order, including unreadable ones.
     offsets: Vec<Offset>,
 }
 
-/// What was found.
+/// The producer state that was loaded when a partition was opened.
 #[derive(Debug)]
 pub(crate) struct Loaded {
-    /// Where the log is to be walked from, if at all.
+    /// The offset from which the log must be replayed, or `None` if the partition has never had an idempotent producer.
     pub(crate) from: Option<Offset>,
     pub(crate) states: ProducerStates,
 }
 
 impl Snapshots {
-    /// Reads the newest that is whole and speaks of no more than the log holds.
+    /// Loads the newest intact snapshot whose offset is not past `log_end`.
     ///
     /// # Errors
     /// [`Error::UnsupportedVersion`], [`Error::Io`].
@@ -111,15 +114,15 @@ impl Snapshots {
         Ok((this, loaded))
     }
 
-    /// Removes, for good, what speaks of records that the log does not have. None is ever written that could; but a
-    /// log that was damaged may end before it, and once it has grown again the file would be believed.
+    /// Durably deletes the snapshots past the log end. They can exist only if corruption has shortened the log. If they
+    /// stayed, they would be trusted again once the log has grown.
     fn drop_beyond(&self, offsets: &mut Vec<Offset>, log_start: Offset, log_end: Offset) -> Result<()> {
         let keep = offsets.partition_point(|offset| *offset <= log_end);
         if keep == offsets.len() {
             return Ok(());
         }
         if keep == 0 {
-            // That there were producers must not be forgotten with it.
+            // Keep an empty snapshot, which shows that the partition has had producers.
             let first = &mut Kept { offsets: Vec::new() };
             self.write(first, log_start, &encode(&ProducerStates::default(), log_start, self.owner))?;
             offsets.insert(0, log_start);
@@ -132,7 +135,7 @@ impl Snapshots {
         self.fs.sync_dir(&self.dir).map_err(|e| Error::io("sync", &self.dir, e))
     }
 
-    /// `None` for a file that is not whole.
+    /// Reads the snapshot at `offset`. Returns `None` if the file is corrupt.
     fn read(&self, offset: Offset) -> Result<Option<ProducerStates>> {
         let path = FileName::Producers(offset).path(&self.dir);
         let bytes = self.fs.read(&path).map_err(|e| Error::io("read", &path, e))?;
@@ -143,10 +146,11 @@ impl Snapshots {
         }
     }
 
-    /// Writes the first one, before the first batch of any producer: nothing is known of what lies before `durable`.
+    /// Writes an empty initial snapshot at offset `durable`, unless a snapshot exists. Must be called before the first
+    /// idempotent batch is appended.
     ///
     /// # Errors
-    /// Why it could not be written; then the batch must not be appended.
+    /// Fails if the file cannot be written. The batch must not be appended in that case.
     pub(crate) fn write_first(&self, durable: Offset) -> Result<()> {
         let mut kept = self.kept.lock();
         if !kept.offsets.is_empty() {
@@ -155,7 +159,7 @@ impl Snapshots {
         self.write(&mut kept, durable, &encode(&ProducerStates::default(), durable, self.owner))
     }
 
-    /// Takes a snapshot, to be written once everything before `offset` is on the disk.
+    /// Takes a snapshot and queues it to be written once all records before `offset` are fsynced.
     pub(crate) fn take(&self, states: &ProducerStates, offset: Offset) {
         let mut waiting = self.waiting.lock();
         waiting.truncate(WAITING_MAX - 1);
@@ -164,14 +168,14 @@ impl Snapshots {
         self.is_due.store(true, Ordering::Relaxed);
     }
 
-    /// Whether some wait to be written.
+    /// Returns whether any snapshot waits to be written.
     pub(crate) fn is_due(&self) -> bool {
         // Relaxed: a hint, see `take`.
         self.is_due.load(Ordering::Relaxed)
     }
 
-    /// Writes those that may be written by now, unless another thread is at it. A failure costs a longer walk at the
-    /// next open, and nothing else.
+    /// Writes the queued snapshots up to offset `durable`, unless another thread is already writing. Errors are
+    /// ignored, because they only cause a longer scan at the next open.
     pub(crate) fn write_due(&self, durable: Offset) {
         let Some(mut kept) = self.kept.try_lock() else { return };
         loop {
@@ -190,17 +194,18 @@ impl Snapshots {
         }
     }
 
-    /// Whether nothing before `end` is needed any more to know the producers: there are none, or it was written down.
+    /// Returns whether the producer state can be rebuilt without the records before `end`, because a snapshot covers
+    /// them or there are no producers.
     pub(crate) fn has_until(&self, end: Offset) -> bool {
         self.kept.lock().offsets.last().is_none_or(|last| *last >= end)
     }
 
-    /// A snapshot at `offset`, to be [written](Self::write_now).
+    /// Encodes a snapshot of `states` at `offset`, for example for [`write_now`](Self::write_now).
     pub(crate) fn print(&self, states: &ProducerStates, offset: Offset) -> Vec<u8> {
         encode(states, offset, self.owner)
     }
 
-    /// Reads what [`print`](Self::print) has given; `None` for anything else.
+    /// Decodes the output of [`serialize`](Self::serialize). Returns `None` for any other bytes.
     pub(crate) fn parse(&self, bytes: &[u8], offset: Offset) -> Option<ProducerStates> {
         match decode(bytes, offset, self.owner) {
             Found::Whole(states) => Some(states),
@@ -208,10 +213,11 @@ impl Snapshots {
         }
     }
 
-    /// Writes a snapshot now, if there were producers and there is none as new. All before its offset is on the disk.
+    /// Writes a snapshot immediately, unless the partition has had no producers or an equally new snapshot exists. All
+    /// records before `offset` must be fsynced.
     ///
     /// # Errors
-    /// Why it could not be written.
+    /// Fails if the file cannot be written.
     pub(crate) fn write_now(&self, offset: Offset, bytes: &[u8]) -> Result<()> {
         let mut kept = self.kept.lock();
         if kept.offsets.last().is_none_or(|last| *last >= offset) {
@@ -220,7 +226,7 @@ impl Snapshots {
         self.write(&mut kept, offset, bytes)
     }
 
-    /// Writes nothing from now on.
+    /// Stops all further snapshot writes, because the directory is about to be released.
     pub(crate) fn abandon(&self) {
         // Release: pairs with the Acquire in `write`.
         self.is_abandoned.store(true, Ordering::Release);
@@ -234,14 +240,14 @@ impl Snapshots {
         replace_file(&*self.fs, &self.dir, NEW, &FileName::Producers(offset).path(&self.dir), bytes)?;
         kept.offsets.push(offset);
         while kept.offsets.len() > KEPT {
-            // One that stays is older than those that count.
+            // A file that cannot be removed is harmless, because newer snapshots take precedence.
             let _ = self.fs.remove(&FileName::Producers(kept.offsets.remove(0)).path(&self.dir));
         }
         Ok(())
     }
 }
 
-/// Returns a snapshot without producers: the log is then read for them from `offset` on.
+/// Returns an encoded snapshot without producers. Loading it makes the partition replay its log from `offset`.
 pub(crate) fn empty(offset: Offset, owner: Owner) -> Vec<u8> {
     encode(&ProducerStates::default(), offset, owner)
 }
@@ -255,7 +261,7 @@ fn encode(states: &ProducerStates, offset: Offset, owner: Owner) -> Vec<u8> {
     bytes.extend_from_slice(&[0; 4]); // the checksum
     bytes.extend_from_slice(&owner.topic.0.to_le_bytes());
     bytes.extend_from_slice(&owner.partition.to_le_bytes());
-    let count = u32::try_from(states.entries.len()).expect("a partition remembers some ten thousand producers");
+    let count = u32::try_from(states.entries.len()).expect("the number of producers is bounded");
     bytes.extend_from_slice(&count.to_le_bytes());
     bytes.extend_from_slice(&offset.to_le_bytes());
     for (id, entry) in &states.entries {
@@ -265,7 +271,7 @@ fn encode(states: &ProducerStates, offset: Offset, owner: Owner) -> Vec<u8> {
         bytes.extend_from_slice(&entry.last_number.unwrap_or(0).to_le_bytes());
         bytes.extend_from_slice(&entry.epoch.to_le_bytes());
         bytes.push(if entry.last_number.is_some() { HAS_NUMBER } else { 0 });
-        bytes.push(u8::try_from(entry.batches.len()).expect("five are kept"));
+        bytes.push(u8::try_from(entry.batches.len()).expect("at most five batches are kept"));
         bytes.extend_from_slice(&[0; 4]);
         for batch in &entry.batches {
             bytes.extend_from_slice(&batch.first.to_le_bytes());
@@ -313,7 +319,7 @@ fn decode(bytes: &[u8], offset: Offset, owner: Owner) -> Found {
     decode_body(head, version, offset, owner).map_or(Found::Broken, Found::Whole)
 }
 
-/// What stands behind the checksum; `None` if it is not this partition's, or makes no sense.
+/// Decodes the bytes after the checksum. Returns `None` if they are malformed or belong to another partition or offset.
 fn decode_body(mut bytes: ByteReader<'_>, version: u32, offset: Offset, owner: Owner) -> Option<ProducerStates> {
     let is_ours = TopicId(bytes.u128()?) == owner.topic && bytes.u32()? == owner.partition;
     let count = bytes.u32()?;
@@ -373,9 +379,9 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_read_back_as_it_was_written_and_no_changed_byte_goes_unnoticed() {
+    fn snapshot_round_trips_and_detects_any_changed_byte() {
         let bytes = encode(&sample(), 60, OWNER);
-        let Found::Whole(states) = decode(&bytes, 60, OWNER) else { panic!("it is whole") };
+        let Found::Whole(states) = decode(&bytes, 60, OWNER) else { panic!("the snapshot is intact") };
         assert_eq!(states, sample());
         for at in 0..bytes.len() {
             let mut changed = bytes.clone();
@@ -394,11 +400,11 @@ mod tests {
     }
 
     #[test]
-    fn open_transactions_are_read_back_where_there_are_any() {
+    fn snapshot_round_trips_open_transactions() {
         let transactions = OpenTransactions { coordinator: 9, open: [(4, 2), (5, i16::MAX)].into() };
         let states = ProducerStates { transactions, ..sample() };
         let (bytes, plain) = (encode(&states, 60, OWNER), encode(&sample(), 60, OWNER));
-        let Found::Whole(read) = decode(&bytes, 60, OWNER) else { panic!("it is whole") };
+        let Found::Whole(read) = decode(&bytes, 60, OWNER) else { panic!("the snapshot is intact") };
         assert_eq!(read, states);
         assert_eq!((bytes[8], plain[8], bytes.len() - plain.len()), (2, 1, 4 + 2 * 10), "F-20");
         (0..bytes.len()).for_each(|len| {
@@ -407,10 +413,10 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_written_only_when_the_disk_has_what_it_speaks_of_and_two_are_kept() {
+    fn snapshot_waits_for_fsync_and_two_are_kept() {
         let fs = directory();
         let (snapshots, loaded) = open(&fs, 0);
-        assert!(loaded.from.is_none(), "a log without producers is not walked");
+        assert!(loaded.from.is_none(), "a log without producers is not scanned");
         snapshots.write_first(0).expect("written");
         for offset in [10, 20, 30] {
             snapshots.take(&sample(), offset);
@@ -425,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_snapshot_is_passed_over_for_the_one_before_it_and_then_for_the_log() {
+    fn corrupt_snapshot_falls_back_to_previous_then_log() {
         let fs = directory();
         let (snapshots, _) = open(&fs, 0);
         snapshots.write_first(0).expect("written");
@@ -441,11 +447,11 @@ mod tests {
         assert_eq!(open(&fs, 20).1.from, Some(10));
         damage(10);
         let (_, loaded) = open(&fs, 20);
-        assert!(loaded.from == Some(0) && loaded.states.is_empty(), "the whole log is walked");
+        assert!(loaded.from == Some(0) && loaded.states.is_empty(), "the whole log is scanned");
     }
 
     #[test]
-    fn a_snapshot_of_more_than_the_log_holds_is_removed() {
+    fn snapshot_past_log_end_is_removed() {
         let fs = directory();
         let (snapshots, _) = open(&fs, 0);
         snapshots.write_first(0).expect("written");

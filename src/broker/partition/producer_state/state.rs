@@ -1,15 +1,15 @@
-//! The last batches of each producer, and the verdict on the next one.
+//! The last batches of each idempotent producer, and the sequence check for its next batch.
 //!
 //! The rules are Kafka's (`ProducerAppendInfo`, `ProducerStateEntry`), in this order:
-//! 1. a producer's batch has an epoch and a sequence, and a number for each offset;
-//! 2. it is a duplicate if it has the epoch and the sequences of one of the last five: nothing is appended;
-//! 3. an epoch older than the last one is refused: another has taken the producer's place;
-//! 4. a new epoch begins with sequence 0;
-//! 5. otherwise it follows the last batch, where 0 follows `i32::MAX`;
-//! 6. of a producer that is not known, any sequence is accepted: what was known of it may have expired.
+//! 1. A producer's batch has an epoch, a base sequence and one record per offset.
+//! 2. A batch with the epoch and sequences of one of the last five is a duplicate and is not appended.
+//! 3. A batch with an older epoch is rejected, because a newer instance has fenced its producer.
+//! 4. A new epoch starts at sequence 0.
+//! 5. Otherwise the sequence must follow that of the last batch. It wraps from `i32::MAX` to 0.
+//! 6. Any sequence is accepted from an unknown producer, because its state may have expired.
 //!
-//! One rule is ours: the records of a *named* producer carry its user's own numbers, which only rise (see
-//! [`SEQUENCE_HEADER`]). They outlive epochs, and are never forgotten.
+//! Headwater adds one rule: the records of a *named* producer carry the application's own sequence numbers, which must
+//! increase (see [`SEQUENCE_HEADER`]). These numbers persist across epochs and never expire.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,84 +23,85 @@ use crate::broker::partition::producer_state::transactions::OpenTransactions;
 use crate::common::error::Error;
 use crate::common::types::{Offset, Timestamp, TopicPartition};
 
-/// Batches of a producer that are known again when they come again: as many as Kafka's clients have on their way.
+/// The number of batches per producer that are remembered to detect duplicates. It equals the in-flight limit of
+/// Kafka's idempotent producers.
 pub(crate) const BATCHES_KEPT: usize = 5;
-/// How long a producer without a name is remembered after its last batch (Kafka's `producer.id.expiration.ms`).
+/// How long an unnamed producer is remembered after its last batch (Kafka's `producer.id.expiration.ms`).
 const EXPIRATION: Duration = Duration::from_secs(86_400);
-/// Producers without a name that a partition remembers. With more, those that were silent longest are forgotten.
+/// The maximum number of unnamed producers per partition. Beyond it, those that have been idle longest are evicted.
 const ANONYMOUS_MAX: usize = 10_000;
-/// How many are forgotten at once, so that looking for them is seldom.
+/// The number of producers evicted at once, which amortizes the search for them.
 const FORGOTTEN_AT_ONCE: usize = ANONYMOUS_MAX / 10;
 
-/// What a batch says of its producer.
+/// The producer ID, epoch and sequence range of a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Claim {
     pub(crate) producer_id: i64,
     pub(crate) epoch: i16,
-    /// The sequences of its first and last record.
+    /// The sequence of the batch's first record; `last` is that of its last record.
     pub(crate) first: i32,
     pub(crate) last: i32,
-    /// The numbers that a named producer's user gave to its first and last record.
+    /// The application's sequence numbers of the first and last record, for a named producer.
     pub(crate) numbers: Option<(u64, u64)>,
 }
 
-/// What is to be done with a batch.
+/// The result of a successful sequence check.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Verdict {
-    /// It is new, and follows.
+    /// The batch is new and in sequence, so it should be appended.
     Append,
-    /// It is in the log already, from this offset on.
+    /// The batch is already in the log at `base_offset`.
     Duplicate { base_offset: Offset },
 }
 
-/// Why a batch is not appended.
+/// The reason why a batch fails the sequence check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Refusal {
-    /// It does not follow.
+    /// The batch's sequence does not follow that of the producer's last batch.
     OutOfOrder { expected: u64, found: u64 },
-    /// Its producer was replaced.
+    /// A newer epoch has fenced the batch's producer.
     Fenced { current: i16 },
-    /// It contradicts itself.
+    /// The batch's producer fields are inconsistent.
     Invalid(&'static str),
 }
 
-/// How a producer stands in a partition.
+/// The sequence state with which a named producer resumes writing to a partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct Standing {
-    /// The sequence of its next batch.
+    /// The base sequence that the producer's next batch must have.
     pub(crate) next: i32,
-    /// The highest of the numbers that its user gave.
+    /// The highest application sequence number that the producer has written.
     pub(crate) last_number: Option<u64>,
-    /// The offset behind its last batch.
+    /// The offset after the producer's last batch.
     pub(crate) end: Offset,
-    /// Where the last batches of its epoch begin, in order.
+    /// The base offsets of the last batches in the current epoch, oldest first.
     pub(crate) recent: Vec<Offset>,
 }
 
-/// All producers of one partition.
+/// The state of all idempotent producers of one partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct ProducerStates {
     pub(crate) entries: BTreeMap<i64, Entry>,
-    /// Where other hosts have the partition too.
+    /// The open transactions. They are tracked only for replicated partitions.
     pub(crate) transactions: OpenTransactions,
 }
 
-/// One producer.
+/// The state of one producer in one partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Entry {
     pub(crate) epoch: i16,
-    /// The last batches of the epoch, in order: no more than [`BATCHES_KEPT`].
+    /// The last batches of the current epoch, oldest first and at most [`BATCHES_KEPT`].
     pub(crate) batches: Vec<KnownBatch>,
-    /// When the last one came.
+    /// The time at which the producer's last batch was appended.
     pub(crate) seen: Timestamp,
-    /// The offset behind the last one, whatever its epoch.
+    /// The offset after the producer's last batch, in any epoch.
     pub(crate) end: Offset,
-    /// The highest number that the user of a named producer gave, whatever the epoch.
+    /// The highest application sequence number of a named producer, in any epoch.
     pub(crate) last_number: Option<u64>,
 }
 
-/// A batch that would be known again.
+/// The sequence range and base offset of a recent batch, kept to detect duplicates.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct KnownBatch {
     pub(crate) first: i32,
@@ -108,17 +109,17 @@ pub(crate) struct KnownBatch {
     pub(crate) base_offset: Offset,
 }
 
-/// The sequence `by` behind another. 0 comes after `i32::MAX`.
+/// Returns `sequence + by`, wrapping from `i32::MAX` to 0.
 pub(crate) fn sequence_after(sequence: i32, by: u32) -> i32 {
     let sum = i64::from(sequence) + i64::from(by);
     i32::try_from(sum % (i64::from(i32::MAX) + 1)).expect("the remainder is below 2^31")
 }
 
 impl Claim {
-    /// What a batch says; `None` for one without a producer.
+    /// Reads the producer fields of a batch. Returns `None` for a control batch or a batch without a producer ID.
     ///
     /// # Errors
-    /// [`BatchError`] for bytes that are no batch.
+    /// [`BatchError`] if the batch's records cannot be decoded.
     pub(crate) fn of(batch: &BatchView<'_>) -> Result<Option<Self>, BatchError> {
         let header = batch.header();
         if header.producer_id < 0 || header.is_control() {
@@ -133,7 +134,8 @@ impl Claim {
         }))
     }
 
-    /// A batch of a client, before anything else: what compaction may make of a batch a client may not send.
+    /// Validates the producer fields of a client's batch before the sequence check. Compaction can produce batches with
+    /// missing records, but a client may not send them.
     pub(crate) fn check(&self, batch: &BatchView<'_>) -> Result<(), Refusal> {
         let header = batch.header();
         if self.epoch < 0 || self.first < 0 {
@@ -150,7 +152,7 @@ impl Claim {
 }
 
 impl Refusal {
-    /// In words, with the place.
+    /// Converts the failure into an [`Error`] that names the partition and the producer.
     pub(crate) fn into_error(self, partition: &TopicPartition, claim: &Claim) -> Error {
         let Claim { producer_id, epoch, .. } = *claim;
         match self {
@@ -159,7 +161,7 @@ impl Refusal {
             }
             Self::Fenced { current } => Error::ProducerFenced { producer_id, epoch, current },
             Self::Invalid(reason) => {
-                let what = format!("a batch of producer {producer_id} for {partition} is refused: {reason}");
+                let what = format!("a batch of producer {producer_id} for {partition} was rejected: {reason}");
                 Error::InvalidRecord { what }
             }
         }
@@ -171,10 +173,10 @@ impl ProducerStates {
         self.entries.is_empty() && self.transactions == OpenTransactions::default()
     }
 
-    /// What is to be done with the next batch.
+    /// Checks a batch's epoch and sequence, and returns whether it is new or a duplicate.
     ///
     /// # Errors
-    /// [`Refusal`], by the rules above.
+    /// [`SequenceError`] if the batch breaks one of the rules in the module documentation.
     pub(crate) fn check(&self, claim: &Claim, now: Timestamp) -> Result<Verdict, Refusal> {
         let Some(entry) = self.known(claim.producer_id, now) else { return Ok(Verdict::Append) };
         if seeded_bug!("idempotence_no_dedup") {
@@ -199,7 +201,8 @@ impl ProducerStates {
         }
     }
 
-    /// A batch is in the log: checked before if it was sent here, taken as it is if it was found there.
+    /// Records a batch that is in the log at `offsets`. No check is done here: a new batch was checked before its
+    /// append, and a batch found during recovery is trusted.
     pub(crate) fn apply(&mut self, claim: &Claim, offsets: Range<Offset>, now: Timestamp) {
         let is_new = !self.entries.contains_key(&claim.producer_id);
         if is_new && claim.producer_id < NAMED && self.entries.len() >= ANONYMOUS_MAX {
@@ -222,7 +225,7 @@ impl ProducerStates {
         entry.last_number = entry.last_number.max(claim.numbers.map(|(_, last)| last));
     }
 
-    /// From now on only this epoch of a producer is taken, or a later one.
+    /// Fences all epochs of a producer before `epoch`.
     pub(crate) fn raise(&mut self, producer_id: i64, epoch: i16, now: Timestamp) {
         let entry = self.entries.entry(producer_id).or_insert_with(|| Entry { epoch, seen: now, ..Entry::default() });
         if entry.epoch < epoch {
@@ -231,10 +234,11 @@ impl ProducerStates {
         }
     }
 
-    /// How a named producer stands that has had these ids, the last of them now.
+    /// Returns the sequence state of a named producer. `ids` lists all IDs that it has had, ending with the current
+    /// one.
     ///
     /// # Errors
-    /// The present epoch, if its own has passed.
+    /// Returns the current epoch if it is newer than `epoch`.
     pub(crate) fn standing(&self, ids: &[i64], epoch: i16) -> Result<Standing, i16> {
         let mut standing = Standing::default();
         for entry in ids.iter().filter_map(|id| self.entries.get(id)) {
@@ -255,12 +259,12 @@ impl ProducerStates {
         Ok(standing)
     }
 
-    /// Forgets those whose time is up.
+    /// Removes the unnamed producers that have expired.
     pub(crate) fn expire(&mut self, now: Timestamp) {
         self.entries.retain(|id, entry| !is_expired(*id, entry, now));
     }
 
-    /// Forgets producers without a name, if there are as many as there may be.
+    /// Evicts expired producers and then, if the limit on unnamed producers is still reached, those idle longest.
     fn make_room(&mut self, now: Timestamp) {
         self.expire(now);
         let mut oldest: Vec<_> = self.entries.range(..NAMED).map(|(id, entry)| (entry.seen, *id)).collect();
@@ -278,21 +282,22 @@ impl ProducerStates {
     }
 }
 
-/// Whether a producer was silent for too long. One with a name is not forgotten: its user may come back after a year.
+/// Returns whether a producer has been idle for too long. A named producer never expires, because its application may
+/// resume after any time.
 fn is_expired(producer_id: i64, entry: &Entry, now: Timestamp) -> bool {
-    // A clock that jumps back makes nobody older.
+    // A clock that jumps back expires no producer.
     producer_id < NAMED && now.0.saturating_sub(entry.seen.0) >= EXPIRATION.as_millis() as i64
 }
 
 impl Entry {
-    /// The batch among the last that has the same epoch and sequences.
+    /// Returns the base offset of the recent batch with the same epoch and sequences as `claim`, if there is one.
     fn find(&self, claim: &Claim) -> Option<Offset> {
         let is_it = |batch: &&KnownBatch| (batch.first, batch.last) == (claim.first, claim.last);
         let found = self.batches.iter().find(is_it).filter(|_| claim.epoch == self.epoch)?;
         Some(found.base_offset)
     }
 
-    /// The sequence that follows in this epoch.
+    /// Returns the next expected sequence in the current epoch.
     fn next(&self) -> i32 {
         self.batches.last().map_or(0, |batch| sequence_after(batch.last, 1))
     }
@@ -300,7 +305,7 @@ impl Entry {
 
 #[cfg(test)]
 mod tests {
-    // A duplicate that is appended, or a new batch that is taken for one: the one is charged twice, the other lost.
+    // Appending a duplicate stores its records twice. Mistaking a new batch for a duplicate loses its records.
 
     use proptest::prelude::*;
 
@@ -315,7 +320,7 @@ mod tests {
         Claim { producer_id, epoch, first, last: sequence_after(first, count - 1), numbers: None }
     }
 
-    /// Checks a batch, appends it at `*end` if that is the verdict, and says the verdict.
+    /// Checks a batch, records it at `*end` if it is new, and returns the result of the check.
     fn send(states: &mut ProducerStates, end: &mut Offset, claim: Claim, now: Timestamp) -> Result<Verdict, Refusal> {
         let verdict = states.check(&claim, now)?;
         if verdict == Verdict::Append {
@@ -327,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_five_batches_are_known_again_with_their_first_offset_and_the_sixth_is_out_of_order() {
+    fn last_five_batches_are_duplicates_and_older_out_of_order() {
         let (mut states, mut end) = (ProducerStates::default(), 100);
         for first in [0, 10, 20, 30, 40, 50] {
             assert_eq!(send(&mut states, &mut end, claim(7, 0, first, 10), NOW), Ok(Verdict::Append));
@@ -343,13 +348,13 @@ mod tests {
     }
 
     #[test]
-    fn an_old_epoch_is_fenced_and_a_new_one_begins_at_zero() {
+    fn old_epoch_is_fenced_and_new_starts_at_zero() {
         let (mut states, mut end) = (ProducerStates::default(), 0);
         send(&mut states, &mut end, claim(7, 3, 0, 5), NOW).expect("the first");
         assert_eq!(states.check(&claim(7, 2, 5, 1), NOW), Err(Refusal::Fenced { current: 3 }));
         assert_eq!(states.check(&claim(7, 4, 5, 1), NOW), Err(Refusal::OutOfOrder { expected: 0, found: 5 }));
         assert_eq!(send(&mut states, &mut end, claim(7, 4, 0, 5), NOW), Ok(Verdict::Append));
-        // The same sequences as a batch of the epoch before, which is over.
+        // These sequences match a batch of the previous epoch, which is now fenced.
         assert_eq!(states.check(&claim(7, 3, 0, 5), NOW), Err(Refusal::Fenced { current: 4 }));
         states.raise(7, 6, NOW);
         assert_eq!(states.check(&claim(7, 4, 5, 1), NOW), Err(Refusal::Fenced { current: 6 }));
@@ -357,11 +362,11 @@ mod tests {
     }
 
     #[test]
-    fn zero_comes_after_the_last_sequence() {
+    fn sequence_wraps_to_zero_after_maximum() {
         let (mut states, mut end) = (ProducerStates::default(), 0);
         assert_eq!(sequence_after(i32::MAX, 1), 0);
         assert_eq!(sequence_after(i32::MAX - 1, 5), 3);
-        send(&mut states, &mut end, claim(7, 0, i32::MAX - 2, 2), NOW).expect("of an unknown producer any");
+        send(&mut states, &mut end, claim(7, 0, i32::MAX - 2, 2), NOW).expect("any first sequence is valid");
         let over = claim(7, 0, i32::MAX, 3);
         assert_eq!((over.last, send(&mut states, &mut end, over, NOW)), (1, Ok(Verdict::Append)));
         assert_eq!(states.check(&over, NOW), Ok(Verdict::Duplicate { base_offset: 2 }));
@@ -369,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_producer_is_forgotten_after_a_day_but_not_one_with_a_name() {
+    fn idle_producer_expires_after_a_day_unless_named() {
         let (mut states, mut end) = (ProducerStates::default(), 0);
         for id in [7, NAMED] {
             send(&mut states, &mut end, claim(id, 0, 0, 5), NOW).expect("the first");
@@ -384,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn with_too_many_producers_those_that_were_silent_longest_are_forgotten() {
+    fn producer_limit_evicts_longest_idle_producers() {
         let (mut states, mut end) = (ProducerStates::default(), 0);
         send(&mut states, &mut end, claim(NAMED, 0, 0, 1), NOW).expect("a named one");
         for id in 0..=ANONYMOUS_MAX as i64 {
@@ -396,12 +401,12 @@ mod tests {
     }
 
     #[test]
-    fn numbers_of_a_named_producer_rise_over_epochs_and_are_read_out_of_its_batches() {
+    fn named_producer_numbers_must_increase_across_epochs() {
         let (mut states, mut end) = (ProducerStates::default(), 0);
         let numbered = |epoch, first, numbers| Claim { numbers: Some(numbers), ..claim(NAMED, epoch, first, 2) };
         assert_eq!(send(&mut states, &mut end, numbered(0, 0, (4, 9)), NOW), Ok(Verdict::Append));
         states.raise(NAMED, 1, NOW);
-        let standing = states.standing(&[NAMED], 1).expect("it is the present one");
+        let standing = states.standing(&[NAMED], 1).expect("the epoch is current");
         assert_eq!((standing.next, standing.last_number, standing.end), (0, Some(9), 2));
         assert_eq!(states.standing(&[NAMED], 0), Err(1));
         assert_eq!(states.standing(&[NAMED, NAMED + 1], 0).expect("a second id").last_number, Some(9));
@@ -411,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_says_who_sent_it_and_one_that_contradicts_itself_is_refused() {
+    fn producer_fields_are_parsed_and_inconsistent_ones_rejected() {
         let batch = |stamp: ProducerStamp, is_numbered: bool| {
             let mut builder = BatchBuilder::new();
             builder.stamp(stamp);
@@ -445,7 +450,7 @@ mod tests {
         }
     }
 
-    /// Kafka's rules once more, on the plain list of all that was appended for one producer.
+    /// Checks a batch with a reference model of Kafka's rules, which uses the full list of one producer's batches.
     fn judge(appended: &[(Claim, Offset)], raised: Option<i16>, next: &Claim) -> Result<Verdict, ()> {
         let last_epoch = appended.iter().map(|(claim, _)| claim.epoch).chain(raised).max();
         let Some(current) = last_epoch else { return Ok(Verdict::Append) };
@@ -466,19 +471,19 @@ mod tests {
         if follows { Ok(Verdict::Append) } else { Err(()) }
     }
 
-    /// What was appended for a producer, and the epoch it was raised to.
+    /// A producer's appended batches, and the epoch that it was raised to.
     type List = (Vec<(Claim, Offset)>, Option<i16>);
 
     #[derive(Clone, Debug)]
     enum Step {
-        /// What follows, or as far off as said; in the present epoch, or as far from it as said.
+        /// Sends a batch whose sequence and epoch differ from the expected ones by `off` and `epoch`.
         Send {
             producer: i64,
             off: i32,
             epoch: i16,
             count: u32,
         },
-        /// A batch that was sent before, that many ago.
+        /// Resends the batch that was appended `ago` batches before the last one.
         Again {
             producer: i64,
             ago: usize,
@@ -502,7 +507,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_verdict_is_that_of_a_plain_list_of_all_batches(
+        fn sequence_check_matches_reference_model(
             steps in prop::collection::vec(step(), 1..60),
             start in prop_oneof![Just(0), (i32::MAX - 20)..=i32::MAX],
         ) {
@@ -544,7 +549,7 @@ mod tests {
                     list.push((next, base));
                 }
             }
-            // What is kept is what a walk over the log would find, but for epochs without batches.
+            // The state must equal that of a log replay, apart from epochs that have no batches.
             let mut walked = ProducerStates::default();
             let mut log: Vec<_> = lists.iter().flat_map(|(list, _)| list).collect();
             log.sort_by_key(|(_, base)| *base);

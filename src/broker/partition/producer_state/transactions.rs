@@ -1,9 +1,9 @@
-//! The transactions that are open in a partition, as all its replicas know them.
+//! The open transactions of a replicated partition, tracked identically on all its replicas.
 //!
-//! Where a broker is alone, its table of transactions is held while a batch is appended. In a cluster the table is on
-//! another node, and old here. So what was decided about the partition itself says which batches count: a producer is
-//! admitted, the marker ends that, and a batch that comes without is refused, on all replicas alike. A log does not tell
-//! who was admitted: it is noted with how far the replica is.
+//! A standalone broker locks its transaction table while it appends a batch. In a cluster that table is on another
+//! node, and the local copy may be stale. So the partition's own Raft entries decide which transactional batches are
+//! accepted: an entry admits a producer, its marker ends the admission, and every replica rejects a batch without one.
+//! Admissions are not in the partition's log, so they are stored in the replica's Raft snapshot.
 
 use std::collections::BTreeMap;
 
@@ -13,21 +13,22 @@ use crate::batch::txn_marker::coordinator_of;
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicPartition;
 
-/// Who may write to a partition in a transaction.
+/// The producers that may currently write transactional batches to a partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct OpenTransactions {
-    /// The election of the last coordinator that has said something here. An earlier one is late, and not heard: its
-    /// word may be on a transaction that has ended since, while the next one of that producer is open.
+    /// The highest transaction coordinator epoch seen in this partition. Commands from an older coordinator are
+    /// rejected, because they may refer to a finished transaction while the producer's next one is open.
     pub(crate) coordinator: i32,
-    /// By producer id, each with its epoch.
+    /// The epoch of each admitted producer, by producer ID.
     pub(crate) open: BTreeMap<i64, i16>,
 }
 
 impl OpenTransactions {
-    /// Admits a producer until a marker comes.
+    /// Allows a producer to write transactional batches until its next transaction marker.
     ///
     /// # Errors
-    /// [`Error::NotCoordinator`] if whoever says so was succeeded; [`Error::ProducerFenced`].
+    /// [`Error::NotCoordinator`] if the coordinator epoch is stale, or [`Error::ProducerFenced`] if the producer epoch
+    /// is stale.
     pub(crate) fn admit(&mut self, producer_id: i64, epoch: i16, coordinator: i32) -> Result<()> {
         self.heed(coordinator)?;
         match self.open.get(&producer_id) {
@@ -39,10 +40,12 @@ impl OpenTransactions {
         }
     }
 
-    /// Judges a batch that is about to be appended. A marker ends its producer's transaction.
+    /// Checks that a batch about to be appended belongs to an open transaction, if it is transactional. A marker ends
+    /// its producer's transaction.
     ///
     /// # Errors
-    /// [`Error::NoTransaction`], [`Error::ProducerFenced`]; [`Error::NotCoordinator`] for a marker that is late.
+    /// [`Error::NoTransaction`] or [`Error::ProducerFenced`] for a data batch, or [`Error::NotCoordinator`] for a
+    /// marker from a stale coordinator.
     pub(crate) fn judge(&mut self, batch: &BatchView<'_>, partition: &TopicPartition) -> Result<()> {
         let header = batch.header();
         let (producer_id, epoch) = (header.producer_id, header.producer_epoch);
@@ -72,8 +75,8 @@ impl OpenTransactions {
 
 #[cfg(test)]
 mod tests {
-    // A batch that comes behind the abort of its transaction is read as if it counted; one that is refused without a
-    // reason aborts a transaction that was sound.
+    // A batch accepted after its transaction's abort marker could be read as committed. A batch that is wrongly
+    // rejected aborts a valid transaction.
 
     use super::*;
     use crate::batch::header::{ATTRIBUTES_AT, CRC_AT, crc_of, put_field};
@@ -82,7 +85,7 @@ mod tests {
     use crate::common::record::Record;
     use crate::common::types::{Timestamp, TopicName};
 
-    /// What comes of a batch; a word for each refusal.
+    /// Checks a batch and returns the error kind if it is rejected.
     fn judged(open: &mut OpenTransactions, bytes: &[u8]) -> Result<(), &'static str> {
         let partition = TopicPartition { topic: TopicName::new("t").expect("a name"), partition: 0 };
         let batch = BatchView::parse(bytes).expect("a batch");
@@ -101,11 +104,11 @@ mod tests {
     }
 
     #[test]
-    fn only_whoever_was_admitted_writes_in_a_transaction_until_its_marker_comes() {
+    fn transactional_batch_needs_admission_until_marker() {
         let mut open = OpenTransactions::default();
         let batch = records(7, 3, TRANSACTIONAL_BIT);
         assert_eq!(judged(&mut open, &batch), Err("no_transaction"));
-        assert_eq!(judged(&mut open, &records(7, 3, 0)), Ok(()), "it is part of none");
+        assert_eq!(judged(&mut open, &records(7, 3, 0)), Ok(()), "the batch is not transactional");
         for outcome in [Outcome::Aborted, Outcome::Committed] {
             open.admit(7, 3, 1).expect("it is the coordinator");
             assert_eq!((judged(&mut open, &batch), judged(&mut open, &batch)), (Ok(()), Ok(())));
@@ -120,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_coordinator_that_was_succeeded_ends_and_admits_nobody() {
+    fn stale_coordinator_cannot_end_or_admit_transactions() {
         let mut open = OpenTransactions::default();
         open.admit(7, 0, 5).expect("the first");
         assert_eq!(judged(&mut open, &marker(7, 0, 6, Outcome::Aborted)), Ok(()), "its successor ends it");
