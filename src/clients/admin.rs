@@ -1,4 +1,4 @@
-//! Groups seen from outside: who they are, how far they have come, and setting them to another place.
+//! Consumer group administration: listing, describing and deleting groups, and resetting their offsets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -23,90 +23,91 @@ use crate::common::types::{
 use crate::log::Log;
 use crate::log::isolation::index::Counted;
 
-/// A group as [`Broker::groups`] lists it.
+/// A summary of a consumer group, returned by [`Broker::groups`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct GroupListing {
     /// The group's name.
     pub group: String,
-    /// Whether anybody reads for it.
+    /// The group's state; `Empty` if it has no members.
     pub state: GroupState,
-    /// How many do.
+    /// The number of members. A work queue counts as one member.
     pub members: usize,
 }
 
-/// A group as [`GroupHandle::describe`] tells of it.
+/// A consumer group's members and committed offsets, returned by [`GroupHandle::describe`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct GroupDescription {
     /// The group's name.
     pub group: String,
-    /// Whether anybody reads for it.
+    /// The group's state; `Empty` if it has no members.
     pub state: GroupState,
-    /// How often its partitions were shared out since somebody began to read for it; 0 where nobody does.
+    /// The group's generation, which increases with each rebalance. 0 if the group has no members.
     pub generation: u32,
-    /// How they are shared out; `None` where nobody reads.
+    /// The partition assignment strategy. `None` if the group has no members.
     pub assignor: Option<Assignor>,
-    /// Who reads for it. Those who take from a queue are not listed.
+    /// The group's members. The workers of a queue are not listed.
     pub members: Vec<GroupMember>,
-    /// How far it has come, by topic and partition.
+    /// The committed offsets, sorted by topic and partition.
     pub offsets: Vec<GroupOffset>,
 }
 
 impl GroupDescription {
-    /// How many records lie between what is committed and the ends of the logs.
+    /// Returns the group's total lag: the number of records between its committed offsets and the ends of the logs.
     pub fn lag(&self) -> u64 {
         self.offsets.iter().map(GroupOffset::lag).sum()
     }
 }
 
-/// A consumer that reads for a group.
+/// A member of a consumer group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct GroupMember {
-    /// What it is called within the group.
+    /// The member ID, unique within the group.
     pub id: String,
-    /// Its static name, if it was given one.
+    /// The group instance ID, if this is a static member.
     #[doc(alias = "group.instance.id")]
     pub instance: Option<String>,
-    /// The partitions that are its own now.
+    /// The partitions that the member currently owns.
     pub partitions: Vec<TopicPartition>,
-    /// How long ago it polled, no time while it waits in a poll; `None` for a static member whose place is kept while
-    /// it is away.
+    /// The time since the member last polled; zero while it is blocked in a poll. `None` for a static member that has
+    /// left and whose partitions are reserved.
     #[cfg_attr(feature = "json", serde(serialize_with = "crate::common::metrics::seconds"))]
     pub idle: Option<Duration>,
 }
 
-/// What a group has committed for one partition.
+/// A group's committed offset for one partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct GroupOffset {
-    /// The partition.
+    /// The topic and partition.
     pub partition: TopicPartition,
-    /// The next offset that the group has not done with.
+    /// The committed offset: the next record that the group will process.
     pub offset: Offset,
-    /// The epoch of the leader that it was read from, where that was said.
+    /// The leader epoch of the last consumed record, if the commit included one.
     pub leader_epoch: Option<LeaderEpoch>,
-    /// What was noted with it; mostly nothing.
+    /// The metadata string stored with the commit. Usually empty.
     pub metadata: String,
-    /// When it was committed; never before an earlier commit, also where the clock was set back.
+    /// The time of the commit. It is never earlier than that of a previous commit, even if the clock was set back.
     pub committed_at: Timestamp,
-    /// What the log holds now. It may begin behind `offset`, where retention has taken what the group had not read.
+    /// The offsets that the log currently holds. The range starts after `offset` if retention deleted records that the
+    /// group had not read.
     pub log: Range<Offset>,
-    /// Markers and aborted records from `offset` on.
+    /// The number of transaction markers and aborted records at or after `offset`.
     unreadable: u64,
 }
 
 impl GroupOffset {
-    /// How many records lie between what is committed and the end of the log, without transaction markers and aborted
-    /// records.
+    /// Returns the number of records between the committed offset and the end of the log, excluding transaction markers
+    /// and aborted records.
     pub fn lag(&self) -> u64 {
         self.log.end.saturating_sub(self.offset).saturating_sub(self.unreadable)
     }
 }
 
-/// A group, to be looked at and to be set to another place: see [`Broker::group`].
+/// A handle for inspecting and administering a consumer group, returned by [`Broker::group`].
 #[derive(Clone)]
 pub struct GroupHandle {
     broker: Broker,
@@ -114,9 +115,10 @@ pub struct GroupHandle {
 }
 
 impl Broker {
-    /// All groups that somebody reads for, or that have committed something for a topic that is there, by name. A queue
-    /// is a group with one member, whoever takes from it. Looks at every committed offset. Those that the caller may not
-    /// `Describe` are left out.
+    /// Lists the groups that have members or a committed offset for an existing topic, sorted by name.
+    ///
+    /// A work queue appears as a group with one member, however many workers it has. Groups that the caller may not
+    /// `Describe` are omitted. This call scans all committed offsets.
     ///
     /// ```
     /// # use headwater::{Broker, GroupState, Record, Start};
@@ -134,8 +136,9 @@ impl Broker {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Closed`], and why the committed offsets cannot be read. In a cluster [`Error::Timeout`] where nobody can say
-    /// who the members are: that is asked of the node that coordinates them.
+    /// - [`Error::Closed`] if the broker is closed.
+    /// - [`Error::Timeout`] in a cluster, if the group coordinator does not respond.
+    /// - Any error from reading the committed offsets.
     #[doc(alias = "listGroups")]
     pub fn groups(&self) -> Result<Vec<GroupListing>> {
         self.registry().home().check_open()?;
@@ -147,7 +150,7 @@ impl Broker {
         Ok(listed.into_iter().map(listing).collect())
     }
 
-    /// Has whoever coordinates the groups look into something: this host, or another.
+    /// Runs an admin request on the group coordinator, which is either this broker or another node.
     fn inquire(&self, inquiry: Inquiry) -> Result<Findings> {
         self.registry().home().check_keeps()?;
         match self.look_into(&inquiry) {
@@ -158,10 +161,11 @@ impl Broker {
         }
     }
 
-    /// Does what somebody wants who looks after groups. Whether they may was asked where they are.
+    /// Handles a group admin request on the coordinator. The node that received the call has already authorized it.
     ///
     /// # Errors
-    /// [`Error::NotCoordinator`] if another host coordinates them; those of the handle's methods.
+    /// Returns [`Error::NotCoordinator`] if another node coordinates the groups, and the errors of the [`GroupHandle`]
+    /// methods.
     pub(crate) fn look_into(&self, inquiry: &Inquiry) -> Result<Findings> {
         let groups = self.all_groups();
         groups.check_coordinates()?;
@@ -201,7 +205,8 @@ impl Broker {
         Ok(listed)
     }
 
-    /// Takes out what is committed for these partitions, or for all. How many offsets that were, once it is on the disk.
+    /// Deletes the group's committed offsets for the given partitions, or for all partitions if `None`. Waits for the
+    /// fsync and returns the number of offsets deleted.
     fn forget_offsets(&self, group: &str, places: Option<&[TopicIdPartition]>) -> Result<usize> {
         let groups = self.all_groups();
         let Some(offsets) = groups.offsets_if_any()? else { return Ok(0) };
@@ -217,7 +222,8 @@ impl Broker {
         if places.is_none() {
             groups.delete_stored(group)?;
         }
-        // Only now: what a queue has done is not to be forgotten while a power cut may bring its offsets back.
+        // Delete a queue's delivery state only after the fsync. Until then, a power failure could restore the offsets
+        // without that state.
         if let Some(queues) = table_if_any(self, group)? {
             let end = groups.while_empty(group, || queues.begin_anew(group, &meant))?;
             queues.journal().sync_to(end)?;
@@ -225,18 +231,20 @@ impl Broker {
         Ok(removed.offsets)
     }
 
-    /// A group by its name, whether or not there is one yet.
+    /// Returns a handle for the group with this name. The group does not have to exist yet.
     pub fn group(&self, name: &str) -> GroupHandle {
         GroupHandle { broker: self.clone(), name: name.into() }
     }
 }
 
-/// A node of another release has answered.
+/// Builds the error for a response of the wrong type, which a coordinator running another release may send.
 fn strange() -> Error {
-    Error::Unsupported { what: "the node that coordinates the groups answers something else than it was asked".into() }
+    Error::Unsupported {
+        what: "the group coordinator sent an unexpected response; check that all nodes run the same release".into(),
+    }
 }
 
-/// Where a group is set to in one partition.
+/// The new committed offset for one partition.
 struct Target {
     commit: Commit,
     partition: TopicPartition,
@@ -244,13 +252,15 @@ struct Target {
 }
 
 impl GroupHandle {
-    /// The group's name.
+    /// Returns the group's name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Who reads for the group, and how far it has come. Topics that were deleted, or that the caller may not `Describe`,
-    /// are left out; the others are opened.
+    /// Returns the group's members and committed offsets.
+    ///
+    /// Deleted topics and topics that the caller may not `Describe` are omitted. This call opens the other topics for
+    /// which the group has offsets.
     ///
     /// ```
     /// # use headwater::{Broker, Record, Start};
@@ -267,8 +277,11 @@ impl GroupHandle {
     /// ```
     ///
     /// # Errors
-    /// [`Error::UnknownGroup`] if nobody reads for it and nothing is committed; [`Error::Denied`], [`Error::Closed`],
-    /// [`Error::Timeout`] as for [`Broker::groups`], and why offsets or topics cannot be read.
+    /// - [`Error::UnknownGroup`] if the group has neither members nor committed offsets.
+    /// - [`Error::Denied`] if the caller may not `Describe` the group.
+    /// - [`Error::Closed`] if the broker is closed.
+    /// - [`Error::Timeout`] in a cluster, if the group coordinator does not respond.
+    /// - Any error from reading the offsets or opening the topics.
     pub fn describe(&self) -> Result<GroupDescription> {
         let offsets = self.offsets()?;
         let found = self.broker.inquire(Inquiry::Describe(self.name.clone()))?;
@@ -287,11 +300,11 @@ impl GroupHandle {
         Ok(GroupDescription { group, state, generation, assignor, members, offsets })
     }
 
-    /// What the group has committed, by topic and partition; nothing for a group that is not known. Topics are left out
-    /// as by [`describe`](Self::describe).
+    /// Returns the group's committed offsets, sorted by topic and partition. The list is empty for an unknown group.
+    /// Deleted topics and topics that the caller may not `Describe` are omitted.
     ///
     /// # Errors
-    /// [`Error::Denied`], [`Error::Closed`], and why offsets or topics cannot be read.
+    /// Returns [`Error::Denied`], [`Error::Closed`], or any error from reading the offsets or opening the topics.
     #[doc(alias = "listConsumerGroupOffsets")]
     pub fn offsets(&self) -> Result<Vec<GroupOffset>> {
         self.check(Operation::Describe)?;
@@ -312,36 +325,41 @@ impl GroupHandle {
         Ok(found)
     }
 
-    /// Forgets the group: whoever reads for it next begins where it is told to, and a queue with all jobs there are.
-    /// Waits until that is on the disk.
+    /// Deletes the group and its committed offsets, and blocks until the deletion is on disk.
+    ///
+    /// The next consumer of the group begins at its configured [`Start`]. A work queue with this name delivers all
+    /// retained jobs again.
     ///
     /// # Errors
-    /// [`Error::GroupNotEmpty`] while anybody reads for it; [`Error::UnknownGroup`] if nothing is committed;
-    /// [`Error::Denied`], [`Error::Closed`], and why it cannot be noted: the group is then as it was.
+    /// - [`Error::GroupNotEmpty`] if the group has members.
+    /// - [`Error::UnknownGroup`] if the group has no committed offsets.
+    /// - [`Error::Denied`], [`Error::Closed`], or any error from storing the deletion. The group is then unchanged.
     #[doc(alias = "deleteConsumerGroups")]
     pub fn delete(&self) -> Result<()> {
         let removed = self.remove(None)?;
         if removed > 0 { Ok(()) } else { Err(self.unknown()) }
     }
 
-    /// Evicts the Kafka clients that were members when the broker last stopped, if this broker has no port to which they
-    /// could return. Otherwise they keep their partitions for a session timeout after each start, and a short-lived tool
-    /// would never get any. Does nothing in a cluster.
+    /// Evicts the Kafka clients that were members when the broker last stopped, if this broker has no listener through
+    /// which they could reconnect.
+    ///
+    /// Such members otherwise keep their partitions for a session timeout after each start, so a short-lived tool would
+    /// never be assigned any. Does nothing in a cluster.
     ///
     /// # Errors
-    /// [`Error::Denied`], [`Error::Closed`], and the errors of storing the eviction.
+    /// Returns [`Error::Denied`], [`Error::Closed`], or any error from storing the eviction.
     pub fn evict_unreachable_members(&self) -> Result<()> {
         self.check(Operation::Read)?;
         self.broker.all_groups().offsets_if_any()?;
         self.broker.all_groups().evict_unreachable_clients(self.name.as_str())
     }
 
-    /// Forgets how far the group has come in some partitions; for how many of them it had committed. Waits until that is
-    /// on the disk.
+    /// Deletes the group's committed offsets for the given partitions, and blocks until the deletion is on disk.
+    /// Returns the number of offsets deleted.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`] and [`Error::UnknownPartition`], with nothing changed; and as [`delete`](Self::delete),
-    /// but for [`Error::UnknownGroup`].
+    /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] without changing anything. Also returns the
+    /// errors of [`delete`](Self::delete), except [`Error::UnknownGroup`].
     #[doc(alias = "deleteConsumerGroupOffsets")]
     pub fn delete_offsets(&self, partitions: &[TopicPartition]) -> Result<usize> {
         self.check(Operation::Delete)?;
@@ -349,8 +367,8 @@ impl GroupHandle {
         self.remove(Some(&places))
     }
 
-    /// Sets the group to another place in all partitions of some topics, whether or not it has committed there before,
-    /// and waits until that is on the disk. Says where that is.
+    /// Resets the group's committed offsets to `to` in every partition of `topics`, and blocks until they are on disk.
+    /// Returns the new offsets. The group need not have committed in these partitions before.
     ///
     /// ```
     /// # use headwater::{Broker, Record, Start};
@@ -368,10 +386,16 @@ impl GroupHandle {
     /// ```
     ///
     /// # Errors
-    /// [`Error::GroupNotEmpty`] while anybody reads for the group; [`Error::UnknownTopic`];
-    /// [`Error::OffsetOutOfRange`] for an offset that one of the logs does not have; [`Error::Denied`] to whoever may not
-    /// `Read` topics and group; [`Error::InvalidName`], [`Error::Closed`]. Nothing has changed then. Otherwise why it cannot be noted: the group is where it was, or, if
-    /// only the sync failed, may be.
+    /// Nothing changes after any of these errors:
+    ///
+    /// - [`Error::GroupNotEmpty`] if the group has members.
+    /// - [`Error::UnknownTopic`] or [`Error::InvalidName`] for a bad topic or group name.
+    /// - [`Error::OffsetOutOfRange`] if the offset is outside a partition's log.
+    /// - [`Error::Denied`] if the caller may not `Read` the topics and the group.
+    /// - [`Error::Closed`] if the broker is closed.
+    ///
+    /// After a storage error the offsets are unchanged, unless only the fsync failed, in which case the reset may have
+    /// taken effect.
     #[doc(alias = "resetOffsets")]
     pub fn reset<I: IntoIterator<Item: AsRef<str>>>(
         &self,
@@ -392,11 +416,13 @@ impl GroupHandle {
         Ok(targets.into_iter().map(|target| (target.partition, target.commit.offset)).collect())
     }
 
-    /// Sets the group to these offsets, with a note for whoever [describes](Self::describe) it, of at most 4096 bytes.
-    /// Waits until that is on the disk. Partitions that are not named stay as they are.
+    /// Sets the group's committed offsets for the given partitions, and blocks until they are on disk. Other partitions
+    /// are unchanged.
+    ///
+    /// `note` is stored as each offset's [`metadata`](GroupOffset::metadata) and can be up to 4096 bytes long.
     ///
     /// # Errors
-    /// As [`reset`](Self::reset), and [`Error::InvalidConfig`] for a note that is too long.
+    /// Returns [`Error::InvalidConfig`] if `note` is too long, and the errors of [`reset`](Self::reset).
     #[doc(alias = "alterConsumerGroupOffsets")]
     pub fn set_offsets(&self, offsets: &[(TopicPartition, Offset)], note: &str) -> Result<()> {
         self.check(Operation::Read)?;
@@ -407,11 +433,12 @@ impl GroupHandle {
         self.set(&targets, note)
     }
 
-    /// After the ends of logs were lost: has the group go on there where it was further, and a queue forget what it has done
-    /// beyond its commits. New records come to those offsets, and would be passed over.
+    /// Adjusts the group after logs have lost their tails. Moves committed offsets that are past the log end back to
+    /// it, and clears a queue's delivery state beyond its commits. Otherwise the group would skip the new records that
+    /// reuse those offsets.
     ///
     /// # Errors
-    /// As [`set_offsets`](Self::set_offsets).
+    /// Returns the same errors as [`set_offsets`](Self::set_offsets).
     pub(crate) fn rewind_to_ends(&self) -> Result<()> {
         let offsets = self.offsets()?;
         if let Some(queues) = table_if_any(&self.broker, &self.name)? {
@@ -419,7 +446,7 @@ impl GroupHandle {
             queues.journal().sync_to(queues.begin_anew(&self.name, &places)?)?;
         }
         for at in offsets.into_iter().filter(|at| at.offset > at.log.end) {
-            // Whatever its name: Kafka's clients call their groups as they like.
+            // Skip the group name check, because Kafka clients may use any name.
             let (topic, partition) = self.place(&at.partition)?;
             let commits = vec![Commit { topic, partition, offset: at.log.end }];
             self.broker.inquire(Inquiry::Set { group: self.name.clone(), commits, metadata: at.metadata })?;
@@ -429,7 +456,7 @@ impl GroupHandle {
 
     fn set(&self, targets: &[Target], metadata: &str) -> Result<()> {
         check_name("group name", &self.name)?;
-        // An offset is never safer than the records it speaks of.
+        // Fsync the records first: a committed offset must never be more durable than the records before it.
         for target in targets {
             target.log.sync_to(target.commit.offset)?;
         }
@@ -437,7 +464,8 @@ impl GroupHandle {
         self.broker.inquire(Inquiry::Set { group: self.name.clone(), commits, metadata: metadata.into() }).map(drop)
     }
 
-    /// Takes out what is committed for these partitions, or for all. How many offsets that were, once it is on the disk.
+    /// Asks the coordinator to delete the committed offsets for the given partitions, or for all partitions if `None`.
+    /// Returns the number deleted, once the deletion is on disk.
     fn remove(&self, places: Option<&[TopicIdPartition]>) -> Result<usize> {
         self.check(Operation::Delete)?;
         let places = places.map(<[_]>::to_vec);
@@ -449,13 +477,13 @@ impl GroupHandle {
         &self.broker
     }
 
-    /// Refuses what the caller may not do with the group, and everything once the broker was closed.
+    /// Checks that the caller may perform `operation` on the group and that the broker is open.
     fn check(&self, operation: Operation) -> Result<()> {
         self.broker.caller().check(operation, &Resource::group(self.name.as_str()))?;
         self.broker.registry().home().check_open()
     }
 
-    /// A topic that the caller reads.
+    /// Opens a topic after checking that the caller may read it.
     fn topic(&self, name: &TopicName) -> Result<Topic> {
         self.broker.caller().check(Operation::Read, &Resource::topic(name.as_str()))?;
         self.broker.registry().topic(name, Want::Open, &TopicConfig::default())
@@ -467,17 +495,17 @@ impl GroupHandle {
         Ok((topic.id(), partition.partition))
     }
 
-    /// Opens a topic by its identity; `None` if it was deleted, or has no name here.
+    /// Opens a topic by ID. Returns `None` if the topic was deleted or is not in `names`.
     fn open(&self, id: TopicId, names: &BTreeMap<TopicId, TopicName>) -> Result<Option<Topic>> {
         let Some(name) = names.get(&id) else { return Ok(None) };
         match self.broker.registry().topic(name, Want::Open, &TopicConfig::default()) {
-            // Deleted meanwhile, and perhaps made anew under that name.
+            // The topic was deleted in the meantime. The ID check below catches a new topic with the same name.
             Err(Error::UnknownTopic { .. }) => Ok(None),
             opened => Ok(Some(opened?).filter(|topic| topic.id() == id)),
         }
     }
 
-    /// The topics that the caller may know of.
+    /// Returns the names of the topics that the caller may `Describe`, by ID.
     fn topic_names(&self) -> BTreeMap<TopicId, TopicName> {
         let mut names = self.broker.registry().names_with_ids();
         names.retain(|(name, _)| self.broker.caller().may(Operation::Describe, &Resource::topic(name.as_str())));
@@ -496,8 +524,10 @@ impl fmt::Debug for GroupHandle {
 }
 
 impl Target {
+    /// Validates `offset` against the partition's log.
+    ///
     /// # Errors
-    /// [`Error::UnknownPartition`], [`Error::OffsetOutOfRange`].
+    /// Returns [`Error::UnknownPartition`] or [`Error::OffsetOutOfRange`].
     fn new(topic: &Topic, partition: PartitionId, offset: Offset) -> Result<Self> {
         let open = topic.partition(partition)?;
         let (name, log) = (open.name().clone(), Arc::clone(open.log()));

@@ -1,11 +1,12 @@
-//! A data directory looked at without a broker: what lies there, whole or not.
+//! Read-only inspection of a data directory without a broker, even if the directory is corrupt.
 //!
-//! Nothing is locked, written or put right. So it may be a directory that a broker has just now, a copy of one, or one
-//! that no broker opens any more. Whatever bytes the files hold, what comes out is records as they were written, and
-//! [damage](Seen::Damage) that says which offsets are lost; the program `headwater` has `dump` and `verify` for it.
+//! This module never locks, writes or repairs anything. It works on a directory that a running broker is using, on a
+//! copy, and on a directory that a broker can no longer open. Whatever the files contain, it yields only records
+//! exactly as they were written, and [corruption reports](Item::Damage) that list the lost offsets. The
+//! `headwater dump` and `headwater verify` commands are built on it.
 //!
 //! ```
-//! use headwater::inspect::{Directory, Seen};
+//! use headwater::inspect::{Directory, Item};
 //! use headwater::{Broker, Record};
 //! use std::ops::ControlFlow;
 //!
@@ -15,12 +16,12 @@
 //! let broker = Broker::open(dir)?;
 //! broker.topic("orders").create()?.producer()?.send(Record::new(b"paid 19.90"))?;
 //!
-//! let directory = Directory::open(dir)?; // the broker still has it
+//! let directory = Directory::open(dir)?; // while the broker is running
 //! for partition in directory.partitions() {
-//!     let report = directory.read(&partition, |seen| {
-//!         match seen {
-//!             Seen::Record(record) => assert_eq!(record.value(), b"paid 19.90"),
-//!             Seen::Damage(damage) => panic!("{damage}"),
+//!     let report = directory.read(&partition, |item| {
+//!         match item {
+//!             Item::Record(record) => assert_eq!(record.value(), b"paid 19.90"),
+//!             Item::Damage(corruption) => panic!("{corruption}"),
 //!         }
 //!         ControlFlow::Continue(())
 //!     })?;
@@ -54,7 +55,7 @@ use crate::storage::scanner::{Window, has_bytes};
 use crate::storage::segment::header::{Compacted, Header, NoHeader, VERSION_SUPPORTED};
 use crate::storage::segment::{FIRST_FRAME, Span};
 
-/// A broker's directory, and the topics that it lists.
+/// A read-only view of a broker's data directory and its topics.
 #[derive(Debug)]
 pub struct Directory {
     fs: Arc<dyn Fs>,
@@ -62,42 +63,44 @@ pub struct Directory {
     topics: BTreeMap<TopicName, Entry>,
 }
 
-/// What lies at the next place of a partition.
+/// A record or a corrupt range, found while reading a partition with [`Directory::read`].
 #[derive(Clone, Debug)]
 pub enum Seen<'a> {
-    /// A record, as it was written.
+    /// An intact record.
     Record(RecordView<'a>),
-    /// Bytes that are not what was written. Reading goes on behind them.
+    /// A corrupt or missing range of the log. Reading continues after it.
     Damage(Damage),
 }
 
-/// What was found in a partition.
+/// A summary of one partition, returned by [`Directory::read`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct PartitionReport {
-    /// The partition.
+    /// The partition that was read.
     pub partition: TopicPartition,
-    /// The first offset of the log, and the one behind the last that was found.
+    /// The range from the log start offset to just past the last offset found.
     pub offsets: Range<Offset>,
-    /// Records that were seen.
+    /// The number of records read.
     pub records: u64,
-    /// Segments that were looked into.
+    /// The number of segments read.
     pub segments: usize,
-    /// How often damage was seen.
+    /// The number of corrupt ranges found.
     pub damaged: u64,
-    /// What the next broker will cut from the end: batches that were being written when the last one died, and that were
-    /// never acked at [`Acks::Synced`](crate::Acks::Synced). A broker that is writing just now may leave one, too.
+    /// The torn tail that recovery will truncate at the next start: batches that were being written when the broker
+    /// crashed, and were never acknowledged with [`Acks::Synced`](crate::Acks::Synced). A write in progress on a
+    /// running broker can also appear as a torn tail.
     pub torn: Option<TornTail>,
-    /// The offsets of valid batches behind the torn tail, in its segment. The next broker moves them to `quarantine/`.
+    /// The offsets of valid batches that follow the torn tail in its segment. Recovery moves them to `quarantine/`.
     pub behind_torn: Option<Range<Offset>>,
 }
 
 impl Directory {
-    /// Reads which topics there are.
+    /// Opens a data directory and reads its list of topics.
     ///
     /// # Errors
-    /// [`Error::NotADataDirectory`] if there is none, or its list of topics is missing or corrupt;
-    /// [`Error::UnsupportedVersion`], [`Error::Io`].
+    /// - [`Error::NotADataDirectory`] if `dir` is not a data directory, or its list of topics is missing or corrupt.
+    /// - [`Error::UnsupportedVersion`] if a later release wrote the directory.
+    /// - [`Error::Io`] if a file cannot be read.
     pub fn open(dir: impl AsRef<Path>) -> Result<Self> {
         Self::open_on(Arc::new(Disk), dir.as_ref())
     }
@@ -114,7 +117,8 @@ impl Directory {
     /// A topic that has records and is not listed gets the name `unlisted-<topic id>` and default settings.
     ///
     /// # Errors
-    /// [`Error::NotADataDirectory`] if no broker has used it; [`Error::UnsupportedVersion`], [`Error::Io`].
+    /// Returns [`Error::NotADataDirectory`] if no broker has ever used `dir`, [`Error::UnsupportedVersion`] or
+    /// [`Error::Io`].
     pub fn salvage(dir: impl AsRef<Path>) -> Result<Self> {
         let (fs, dir): (Arc<dyn Fs>, _) = (Arc::new(Disk), dir.as_ref());
         data_dir::check_used(&*fs, dir)?;
@@ -148,13 +152,13 @@ impl Directory {
         (&*self.fs, &self.dir)
     }
 
-    /// The topics with their settings, in the order of their names. Those that begin with two underscores are the
-    /// broker's own.
+    /// Returns the topics with their settings, sorted by name. Names that start with two underscores are internal
+    /// topics.
     pub fn topics(&self) -> Vec<(TopicName, Arc<TopicConfig>)> {
         self.topics.iter().map(|(name, entry)| (name.clone(), Arc::clone(&entry.config))).collect()
     }
 
-    /// All partitions of all topics, in order.
+    /// Returns all partitions of all topics, sorted by topic and partition.
     pub fn partitions(&self) -> Vec<TopicPartition> {
         let of_topic = |(topic, config): (TopicName, Arc<TopicConfig>)| {
             (0..config.partitions).map(move |partition| TopicPartition { topic: topic.clone(), partition })
@@ -162,13 +166,15 @@ impl Directory {
         self.topics().into_iter().flat_map(of_topic).collect()
     }
 
-    /// Reads a partition from its first record to its last, and shows `see` each of them and what is damaged, until that
-    /// breaks off. Every byte that it comes by is checked.
+    /// Reads a partition from start to end, validating all data, and calls `see` for each record and each corrupt
+    /// range. Stops early if `see` returns [`ControlFlow::Break`].
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`]; [`Error::UnsupportedVersion`] for files of a later release,
-    /// [`Error::Unsupported`] for records that this build cannot uncompress; [`Error::Io`];
-    /// [`Error::TopicDeleted`] if a running broker has deleted the topic meanwhile.
+    /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist.
+    /// - [`Error::UnsupportedVersion`] if a later release wrote the files.
+    /// - [`Error::Unsupported`] if this build cannot decompress the records.
+    /// - [`Error::TopicDeleted`] if a running broker deleted the topic in the meantime.
+    /// - [`Error::Io`] if a file cannot be read.
     pub fn read(
         &self,
         partition: &TopicPartition,
@@ -216,20 +222,20 @@ impl Directory {
     }
 }
 
-/// The way through a partition's files.
+/// The state of a scan through a partition's segment files.
 struct Walk<'a> {
     fs: &'a dyn Fs,
     dir: PathBuf,
     owner: Owner,
     control: Option<Control>,
     see: &'a mut dyn FnMut(Seen<'_>) -> ControlFlow<()>,
-    /// Its `offsets.end` is the offset that comes next.
+    /// The report so far. Its `offsets.end` is the next expected offset.
     report: PartitionReport,
 }
 
-/// Why a walk ends early.
+/// The reason why a scan ends early.
 enum Stop {
-    /// Nobody wants to see more.
+    /// The callback returned `Break`.
     Told,
     Failed(Error),
 }
@@ -240,14 +246,14 @@ impl From<Error> for Stop {
     }
 }
 
-/// How a segment ended.
+/// The outcome of scanning one segment.
 #[derive(PartialEq, Eq)]
 enum Ended {
-    /// The next one follows.
+    /// The segment was read to its end, and the scan continues with the next one.
     Sealed,
-    /// With the log.
+    /// The log ends in this segment, possibly with a torn tail.
     Torn,
-    /// Before it was opened, a running broker deleted or compacted it.
+    /// A running broker deleted or compacted the segment before it could be opened.
     Gone,
 }
 
@@ -285,7 +291,7 @@ impl<'a> Walk<'a> {
             at += 1;
             let next = segments.get(at).map(|(next, _)| *next);
             if next.is_some_and(|next| next <= self.report.offsets.end) {
-                continue; // let go of, and not yet removed
+                continue; // already deleted logically, but the file still exists
             }
             if *base > self.report.offsets.end {
                 self.skip_deleted()?;
@@ -323,12 +329,12 @@ impl<'a> Walk<'a> {
         Ok(())
     }
 
-    /// The segments by their base offsets, as the next broker will have them (F-22).
+    /// Lists the segments by base offset, as recovery will see them at the next start (F-22).
     fn segments(&self) -> Result<Vec<(Offset, PathBuf)>> {
         Ok(data_dir::segments(self.fs, &self.dir, self.owner)?.into_iter().collect())
     }
 
-    /// Reads one segment; `next` is the base offset of the one behind it.
+    /// Scans one segment. `next` is the base offset of the following segment.
     fn segment(&mut self, base: Offset, path: &Path, next: Option<Offset>) -> Result<Ended, Stop> {
         let failed = |what| move |e| Error::io(what, path, e);
         let file = match self.fs.open_read(path) {
@@ -346,7 +352,7 @@ impl<'a> Walk<'a> {
         let is_cut = len < header.bytes;
         let damaged_before = self.report.damaged;
         let ended = self.frames(&*file, Header { bytes: header.bytes.min(len), ..header }, path, next, is_cut)?;
-        // Recovery does not map a short file in which it has to go on, even if all its frames are there (F-17).
+        // Recovery refuses to map a truncated file that it has to resume in, even if all its frames are intact (F-17).
         let point = self.control.map(|control| control.recovery_point);
         let is_recovered = point.map_or(next.is_none(), |point| point.segment == base && point.offset > base);
         if is_cut && is_recovered && self.report.damaged == damaged_before {
@@ -356,7 +362,7 @@ impl<'a> Walk<'a> {
         Ok(ended)
     }
 
-    /// Reads the frames of a segment. The size in `header` is no more than the file has.
+    /// Scans the frames of a segment. The size in `header` must not exceed the file's length.
     fn frames(
         &mut self,
         file: &dyn File,
@@ -367,7 +373,7 @@ impl<'a> Walk<'a> {
     ) -> Result<Ended, Stop> {
         let (base, failed) = (header.base_offset, |what| move |e| Error::io(what, path, e));
         self.report.segments += 1;
-        // What lies before the log start is read too, and not shown.
+        // Records before the log start offset are validated but not passed to the callback.
         let mut expected = base;
         let mut window = Window::new(file, &header);
         let (mut position, mut reason) = (FIRST_FRAME, "the file ends too early");
@@ -388,7 +394,7 @@ impl<'a> Walk<'a> {
                 Err(wrong) => reason = wrong,
             }
             let behind = window.next_whole(position, expected).map_err(failed("read"))?;
-            // A broker that is at work may just have written it, and what follows.
+            // Read the frame again: a running broker may have just finished writing it and the frames after it.
             window = Window::new(file, &header);
             if window.span(position).map_err(failed("read"))?.is_ok_and(|span| follows(span, expected)) {
                 continue;
@@ -414,7 +420,7 @@ impl<'a> Walk<'a> {
             }
         }
         match (header.compacted, next) {
-            // What is missing at its end was let go of.
+            // Offsets missing at the end of a compacted segment were removed by compaction.
             (Some(compacted), _) if position >= header.bytes && !is_cut => {
                 self.report.offsets.end = self.report.offsets.end.max(compacted.end_offset);
             }
@@ -426,7 +432,7 @@ impl<'a> Walk<'a> {
         Ok(Ended::Sealed)
     }
 
-    /// A segment that does not begin as one.
+    /// Reports a segment with an invalid header, as corruption if it had been fsynced and as a torn tail otherwise.
     fn without_header(
         &mut self,
         base: Offset,
@@ -447,14 +453,14 @@ impl<'a> Walk<'a> {
         Ok(Ended::Sealed)
     }
 
-    /// Returns whether this place was synced, or `otherwise` if there is no control file to tell (F-17).
+    /// Returns whether this position had been fsynced, or `otherwise` if there is no control file (F-17).
     fn must_be_there(&self, segment: Offset, position: u64, otherwise: bool) -> bool {
         self.control.map_or(otherwise, |Control { recovery_point: point, left, .. }| {
             left == Left::Clean || (segment, position) < (point.segment, point.position)
         })
     }
 
-    /// Moves on to the log start, which a running broker may have advanced meanwhile.
+    /// Skips ahead to the log start offset, which a running broker may have advanced in the meantime.
     fn skip_deleted(&mut self) -> Result<()> {
         let start = Control::read(self.fs, &self.dir, self.owner)?.map_or(0, |control| control.log_start);
         self.report.offsets.end = self.report.offsets.end.max(start);
@@ -473,7 +479,9 @@ impl<'a> Walk<'a> {
                 Err(error) => return self.damage(path, position, end, error.reason()),
             },
         };
-        let plain = inflated.as_deref().map_or(*batch, |plain| BatchView::parse(plain).expect("a batch comes out"));
+        let plain = inflated
+            .as_deref()
+            .map_or(*batch, |plain| BatchView::parse(plain).expect("decompression produces a valid batch"));
         for record in plain.records_from(self.report.offsets.end) {
             match record {
                 Ok(record) => {
@@ -488,7 +496,8 @@ impl<'a> Walk<'a> {
         Ok(())
     }
 
-    /// Shows what is lost up to `to`, but for what the log has let go of.
+    /// Reports the offsets from the next expected one up to `to` as corrupt. Offsets before the log start are not
+    /// reported.
     fn damage(&mut self, path: &Path, position: u64, to: Offset, reason: &'static str) -> Result<(), Stop> {
         let from = self.report.offsets.end;
         if to <= from {
@@ -504,14 +513,14 @@ impl<'a> Walk<'a> {
     }
 }
 
-/// Whether a frame is what comes next: a pad, or a batch of `expected` or later.
+/// Returns whether a frame can come next: it is padding, or a batch that starts at `expected` or later.
 fn follows(span: Option<(Span, u64)>, expected: Offset) -> bool {
     span.is_none_or(|(span, _)| span.base_offset >= expected)
 }
 
 #[cfg(test)]
 mod tests {
-    // Somebody looks at a broken disk and is told of records that nobody wrote, or of nothing at all.
+    // Inspecting a corrupt disk must never invent records or hide a loss.
 
     use std::time::Duration;
 
@@ -525,7 +534,7 @@ mod tests {
 
     const RECORDS: u64 = 400;
 
-    /// A directory with a topic of some small segments, left by a broker that was closed.
+    /// Returns a file system with one topic of several small segments, after a clean shutdown.
     fn machine() -> Simulated {
         let machine = Simulated::new(1);
         let broker = Broker::builder().fs(machine.clone()).data_dir("/data").min_free_bytes(0).open().unwrap();
@@ -542,7 +551,8 @@ mod tests {
         offset.to_string().repeat(200).into_bytes()
     }
 
-    /// Reads the topic, with every offset that was seen or is said to be lost; fails on a record that nobody wrote.
+    /// Reads the topic and returns the report and the offset ranges that were read or reported lost. Panics on a record
+    /// that was never written.
     fn read(machine: &Simulated) -> Result<(PartitionReport, Vec<Range<Offset>>)> {
         let directory = Directory::open_on(Arc::new(machine.clone()), Path::new("/data"))?;
         let partition = TopicPartition { topic: TopicName::new("t").unwrap(), partition: 0 };
@@ -561,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_read_as_it_is_and_left_as_it_was() {
+    fn read_returns_all_records_and_changes_no_file() {
         let machine = machine();
         let contents = || -> Vec<_> { machine.files().iter().map(|file| machine.read_file(file).unwrap()).collect() };
         let before = contents();
@@ -572,7 +582,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_power_cut_left_of_a_last_batch_is_a_torn_tail_and_no_damage() {
+    fn partial_last_batch_is_torn_tail_not_corruption() {
         let machine = Simulated::new(1);
         let broker = Broker::builder().fs(machine.clone()).data_dir("/data").min_free_bytes(0).open().unwrap();
         let topic = broker.topic("t").segment_bytes(64 << 10).create().unwrap();
@@ -590,7 +600,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_bytes_are_changed_every_offset_is_seen_as_written_or_said_to_be_lost() {
+    fn corrupted_bytes_leave_every_offset_read_or_reported_lost() {
         let machine = machine();
         let is_segment = |file: &PathBuf| file.extension().is_some_and(|extension| extension == "log");
         let files: Vec<_> = machine.files().into_iter().filter(is_segment).collect();
@@ -608,15 +618,15 @@ mod tests {
             let (_, told) = read(&machine).unwrap();
             let mut next = 0;
             for range in told {
-                prop_assert!(range.start <= next, "nothing was said of {next} to {}", range.start);
+                prop_assert!(range.start <= next, "offsets {next} to {} were neither read nor reported lost", range.start);
                 next = next.max(range.end);
             }
-            prop_assert!(next >= RECORDS, "nothing was said of what follows {next}");
+            prop_assert!(next >= RECORDS, "offsets from {next} on were neither read nor reported lost");
         });
     }
 
     #[test]
-    fn any_bytes_in_any_file_give_records_or_an_error() {
+    fn arbitrary_bytes_in_any_file_never_cause_a_panic() {
         let machine = machine();
         let files = machine.files();
         let bytes = proptest::collection::vec(any::<u8>(), 0..5000);

@@ -24,6 +24,7 @@ pub enum Event<'a> {
     Lost(Vec<TopicPartition>),
     /// A topic that matches a [pattern](crate::ConsumerBuilder::topics_matching) or predicate but cannot be opened. The
     /// event is reported once. The consumer keeps reading its other topics and retries this one every 10 s.
+    #[doc(alias = "TopicUnavailable")]
     Unopened {
         /// The name of the unavailable topic.
         topic: TopicName,

@@ -1,4 +1,5 @@
-//! Records of one producer for one partition, encoded as they come and sent together.
+//! The record accumulator: encodes one producer's records for one partition as they arrive, and submits them in
+//! batches.
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -16,12 +17,12 @@ use crate::log::writer::Appending;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, Deadline};
 
-/// How a producer collects.
+/// A producer's batching settings, and the clock and timer that batching needs.
 #[derive(Clone, Debug)]
 pub(crate) struct Collecting {
     pub(crate) acks: Acks,
     pub(crate) linger: Duration,
-    /// A batch of this many bytes is sent without waiting for more.
+    /// The size in bytes at which a batch is submitted without waiting for the linger time.
     pub(crate) batch_bytes: usize,
     pub(crate) clock: Clock,
     pub(crate) lingerer: Arc<Lingerer>,
@@ -32,20 +33,20 @@ pub(crate) struct Collecting {
 pub(crate) struct Accumulator {
     partition: Arc<Partition>,
     collecting: Collecting,
-    /// Guards the open batch, and the order in which batches are submitted: it is held until they are. The pen is
-    /// taken under it, never around it.
+    /// The open batch. The lock is held until a batch is submitted, which keeps batches in order. Lock order: take this
+    /// lock before the partition's append lock, never after it.
     open: Mutex<Open>,
 }
 
-/// A record was taken.
+/// The result of adding a record to the open batch.
 pub(crate) struct Collected {
     pub(crate) completion: Arc<Completion>,
     pub(crate) index: u32,
-    /// A batch was full, with it or before it, and is on its way.
+    /// Whether this call submitted a full batch, either before or after adding the record.
     pub(crate) has_sent: bool,
 }
 
-/// A record that was taken: which batch it went into, and as which.
+/// A reference to an accepted record: its batch's completion and its index in that batch.
 #[derive(Clone)]
 pub(crate) struct Receipt {
     pub(crate) accumulator: Arc<Accumulator>,
@@ -63,13 +64,13 @@ struct Open {
     due: Option<Deadline>,
     /// Whether the linger thread will come by.
     is_scheduled: bool,
-    /// Something was sent that others wait for.
+    /// Whether records were submitted, so that the partition's waiters must be notified after unlocking.
     has_news: bool,
-    /// Batches that were submitted and may not be appended yet: no more than the partition's queue takes.
+    /// Submitted batches whose outcome has not been collected yet. The partition's queue capacity bounds their number.
     unsettled: Vec<Arc<Completion>>,
-    /// The end of what was appended, as far as it was looked at.
+    /// The highest end offset among the batches whose outcome has been collected.
     end: Offset,
-    /// The first refusal that no flush has told.
+    /// The first batch error that no flush has reported yet.
     refusal: Option<Error>,
 }
 
@@ -90,7 +91,8 @@ impl Accumulator {
         this
     }
 
-    /// Works on the open batch, and then, with it unlocked, tells whoever waits for what was sent.
+    /// Runs `work` on the locked open batch. If it submitted records, notifies the partition's waiters after releasing
+    /// the lock.
     fn with_open<R>(&self, work: impl FnOnce(&mut Open) -> R) -> R {
         let (result, has_news) = {
             let mut open = self.open.lock();
@@ -103,7 +105,7 @@ impl Accumulator {
     }
 
     fn as_holder(self: &Arc<Self>) -> Weak<dyn Holder> {
-        // Two steps: the method needs the type that it is called on.
+        // The annotation is needed: `downgrade` must infer `Self` before the result is coerced to a trait object.
         let weak: Weak<Self> = Arc::downgrade(self);
         weak
     }
@@ -112,15 +114,15 @@ impl Accumulator {
         &self.partition
     }
 
-    /// What the topic takes at the moment.
+    /// Returns the topic's current `max_message_bytes`.
     fn batch_bytes_max(&self) -> usize {
         self.partition.log().settings().max_message_bytes()
     }
 
-    /// Appends one record now, behind those that are held.
+    /// Submits the open batch, then appends `record` immediately.
     ///
     /// # Errors
-    /// What is wrong with the record, or as [`Partition::append`]. Either way the record is not in the log.
+    /// Returns a validation error or an error of [`Partition::append`]. In both cases the record is not in the log.
     pub(crate) fn send(&self, record: &Record<'_>) -> Result<Offset> {
         self.check_size(encoded_len(record))?;
         self.with_open(|open| {
@@ -133,9 +135,10 @@ impl Accumulator {
         })
     }
 
-    /// Appends records now, behind those that are held: as one batch, or as few as their size allows. Tells the offset
-    /// of each that was appended by its number, and returns the offset behind the last of them, and why there were no
-    /// more.
+    /// Submits the open batch, then appends `records` immediately in as few batches as possible.
+    ///
+    /// Calls `on_append` with the input index and offset of each appended record. Returns the offset after the last
+    /// appended record, and the error that stopped the send, if any.
     pub(crate) fn send_batches<'r, 'b: 'r>(
         &self,
         records: impl Iterator<Item = (usize, &'r Record<'b>)>,
@@ -176,15 +179,15 @@ impl Accumulator {
         })
     }
 
-    /// Appends records now as one batch, behind those that are held, if the log ends at `expected` then.
+    /// Submits the open batch, then appends `records` as one batch if the log end offset equals `expected`.
     ///
     /// # Errors
-    /// As [`Partition::append_at`], and what is wrong with the records.
+    /// Returns a validation error or an error of [`Partition::append_at`].
     pub(crate) fn send_at(&self, expected: Offset, records: &[Record<'_>]) -> Result<Offset> {
         let size = records.iter().map(|record| encoded_len(record) - HEADER_LEN).sum::<usize>() + HEADER_LEN;
         self.check_size(size)?;
         if records.is_empty() {
-            return Err(Error::InvalidRecord { what: "a batch of no records cannot be sent".into() });
+            return Err(Error::InvalidRecord { what: "cannot send a batch with no records".into() });
         }
         self.with_open(|open| {
             self.submit(open);
@@ -206,10 +209,10 @@ impl Accumulator {
         self.partition.append(Appending { bytes: builder.seal(), count, max_timestamp })
     }
 
-    /// Takes a record into the open batch and sends what is full.
+    /// Adds a record to the open batch, and submits the batch if it is full.
     ///
     /// # Errors
-    /// What is wrong with the record, which is then not taken.
+    /// Returns a validation error, in which case the record is not added.
     pub(crate) fn collect(self: &Arc<Self>, record: &Record<'_>) -> Result<Collected> {
         let size = encoded_len(record);
         self.check_size(size)?;
@@ -237,7 +240,8 @@ impl Accumulator {
         Ok(())
     }
 
-    /// A batch was begun: somebody must come by when its time is up. False if nobody will.
+    /// Starts the linger time of a new batch. Returns `false` if the timer could not be scheduled, so the caller must
+    /// submit the batch now.
     fn linger(self: &Arc<Self>, open: &mut Open) -> bool {
         let due = Deadline::after(self.collecting.linger);
         open.due = Some(due);
@@ -247,7 +251,7 @@ impl Accumulator {
         open.is_scheduled || !self.collecting.allows_threads
     }
 
-    /// Sends the open batch if it is the one that somebody waits for.
+    /// Submits the open batch if `completion` belongs to it.
     pub(crate) fn submit_if_holding(&self, completion: &Arc<Completion>) {
         if completion.is_known() {
             return;
@@ -259,7 +263,7 @@ impl Accumulator {
         });
     }
 
-    /// Sends the open batch, if there is one.
+    /// Submits the open batch, if it has any records.
     pub(crate) fn submit_now(&self) {
         self.with_open(|open| self.submit(open));
     }
@@ -281,11 +285,10 @@ impl Accumulator {
         }
     }
 
-    /// Sends what is held, waits until all that was sent is as safe as the acks say, and tells the first error that
-    /// nobody has been told.
+    /// Submits the open batch and blocks until all submitted records are as durable as the acks require.
     ///
     /// # Errors
-    /// Why a batch was refused, or [`Error::Timeout`].
+    /// Returns the first batch error since the last flush, or [`Error::Timeout`].
     pub(crate) fn flush(&self, deadline: Deadline, timeout: Duration) -> Result<()> {
         let unsettled = self.with_open(|open| {
             self.submit(open);
@@ -297,19 +300,19 @@ impl Accumulator {
             open.settle();
             (open.refusal.take(), open.end)
         };
-        // What was appended is to be as safe as was asked for, also where other batches were refused.
+        // Wait for the acks of the appended batches even if other batches were rejected.
         self.partition.wait_for(self.collecting.acks, end)?;
         if let Some(refusal) = refusal {
             return Err(refusal);
         }
         if !appended {
-            let way_out = "what is still on its way may be appended yet; flush again";
+            let way_out = "records in flight may still be appended; flush again";
             return Err(Error::Timeout { what: "the flush", after: timeout, way_out });
         }
         Ok(())
     }
 
-    /// Sends what is held and gives a receipt for each batch that is on its way.
+    /// Submits the open batch and returns a receipt for each batch in flight.
     pub(crate) fn receipts(self: &Arc<Self>) -> Vec<Receipt> {
         let unsettled = self.with_open(|open| {
             self.submit(open);
@@ -322,7 +325,7 @@ impl Accumulator {
 }
 
 impl Open {
-    /// Forgets batches of which the outcome is known, and keeps what they came to.
+    /// Removes the completed batches from `in_flight`, recording their end offset or their error.
     fn settle(&mut self) {
         let Self { unsettled, end, refusal, .. } = self;
         unsettled.retain(|batch| match batch.end() {
@@ -347,7 +350,7 @@ impl Holder for Accumulator {
     fn submit_due(self: Arc<Self>) {
         self.with_open(|open| {
             open.is_scheduled = match open.due {
-                // The batch it was scheduled for has gone, and this one is younger.
+                // The timer was set for a batch that has already been submitted. Reschedule it for the newer batch.
                 Some(due) if due.left().is_some() => self.collecting.lingerer.submit_at(due, self.as_holder()).is_ok(),
                 _ => false,
             };
@@ -359,7 +362,7 @@ impl Holder for Accumulator {
 }
 
 impl Drop for Accumulator {
-    /// What was taken is appended, also if the producer is dropped without a flush. Nothing waits for the disk here.
+    /// Submits the open batch, so that accepted records are appended even without a flush. Does not wait for an fsync.
     fn drop(&mut self) {
         self.submit_now();
     }

@@ -1,11 +1,12 @@
-//! Sending so that each record is stored once, however often it is sent: over retries, restarts and crashes.
+//! The idempotent producer: stores each record exactly once across retries, restarts and crashes.
 //!
-//! The user gives each record a number of its own (a line of a file, an offset upstream), and the producer a name. Of
-//! what carries that name a partition takes only numbers above the last one; the rest is there already. The number
-//! lies with the record, as its last header, so that a log that survived knows what it has.
+//! The application names the producer and gives each record a sequence number, such as a line number or an upstream
+//! offset. For each name, a partition accepts only numbers above the last one stored and treats the rest as duplicates.
+//! The number is stored as the record's last header, so the deduplication state always matches the log that survived a
+//! crash.
 //!
-//! Below that are Kafka's own rules: batches have a producer id, an epoch and sequences, and an older instance of the
-//! name is refused by its epoch.
+//! This builds on Kafka's idempotence protocol: each batch carries a producer ID, an epoch and a base sequence, and the
+//! epoch fences older instances with the same name.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,22 +30,25 @@ use crate::common::types::{Offset, PartitionId, Timestamp};
 use crate::log::Cursor;
 use crate::log::writer::Appending;
 
-/// What has become of a record that was sent with its number.
+/// The result of an idempotent send: the record was either appended or recognized as a duplicate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Stored {
-    /// It was stored by this call.
+    /// This call appended the record.
+    #[doc(alias = "Appended")]
     Now(RecordMetadata),
-    /// It was stored before, and was not stored again. The place is known for what this producer sent last.
+    /// The record is a duplicate and was not appended again. The original's location is known only if it is in one of
+    /// the producer's most recent batches.
+    #[doc(alias = "Duplicate")]
     Before(Option<RecordMetadata>),
 }
 
 impl Stored {
-    /// Whether this call has stored it.
+    /// Returns `true` if this send appended the record, and `false` for a duplicate.
     pub fn is_new(&self) -> bool {
         matches!(self, Self::Now(_))
     }
 
-    /// Where it lies, if that is known.
+    /// Returns the record's partition and offset, or `None` for a duplicate whose location is unknown.
     pub fn metadata(&self) -> Option<RecordMetadata> {
         match self {
             Self::Now(at) => Some(*at),
@@ -53,25 +57,27 @@ impl Stored {
     }
 }
 
-/// A producer that stores each record once, however often it is sent.
+/// A producer that stores each record exactly once, however often it is sent.
 ///
-/// It has a name, which is to be the same after every restart, and each record has a number that the program gives it:
-/// the line of a file, the offset in another log. In each partition the numbers must rise; gaps are fine. A number that
-/// is not above the last one that the partition has under this name is taken as stored before. So a program that does
-/// not know how far it had come sends again what it may have sent, from
-/// [`stored_up_to`](Self::stored_up_to) or from the very beginning, and there is exactly one copy of each record.
+/// The producer has a name that must stay the same across restarts. The application gives each record a sequence
+/// number, such as a line number or an offset in another log. Numbers must increase within each partition, and gaps are
+/// allowed. A partition treats a record as a duplicate if its number is not above the last one stored under that name.
+/// An application that has lost track of its progress can therefore resend from [`stored_up_to`](Self::stored_up_to),
+/// or from the beginning, without creating duplicates.
 ///
-/// - *After an error* send the same again, with the same number. Until then the partition is given no higher ones: that
-///   is refused with [`Error::OutOfOrderSequence`], for the record that was refused would later be taken as stored.
-///   Only a record that is refused for what it is, such as one that is too large, can be left out.
-/// - *After a restart*, also after a power cut, the partitions know what they hold, no more and no less.
-/// - *One at a time:* whoever opens the name again takes its place, and the older instance is refused with
-///   [`Error::ProducerFenced`]. Names are a topic's own; what is known of them does not expire. A topic has up to 10,000.
-/// - *The partition* of a record must be the same each time. It goes by its key, or where it says; a record with neither
-///   goes by its number. A partitioner of your own must not depend on anything that changes. Nor must the number of
-///   partitions change while records may have to be sent again: add some when all that was sent is known to be stored.
+/// - *After an error,* resend the same record with the same number. Until you do, higher numbers for that partition
+///   fail with [`Error::OutOfOrderSequence`], because storing them would make the failed record look like a duplicate.
+///   You may skip only a record that is itself invalid, for example too large.
+/// - *After a restart,* even after a power failure, deduplication reflects exactly the records that the partitions
+///   hold.
+/// - *Only one instance per name can send.* Building a producer with a name that is in use fences the older instance,
+///   which then gets [`Error::ProducerFenced`]. Names are scoped to a topic and never expire. A topic can have up to
+///   10,000 names.
+/// - *A resent record must go to the same partition.* The record's explicit partition or its key decides; without
+///   either, its number does. A custom partitioner must be deterministic. Add partitions only when everything sent so
+///   far is known to be stored.
 ///
-/// Records are stored with one header more, [`SEQUENCE_HEADER`]: 16 bytes.
+/// Each record is stored with one extra header, [`SEQUENCE_HEADER`], which takes 16 bytes.
 ///
 /// ```
 /// use headwater::{Broker, Error, Record};
@@ -85,7 +91,7 @@ impl Stored {
 ///     loader.send(number, Record::new(line))?;
 /// }
 ///
-/// // After a restart: the same name, and all lines again.
+/// // After a restart, use the same name and resend every line.
 /// let mut again = orders.producer_builder().build_idempotent("loader-1")?;
 /// assert_eq!(again.last_sequence(0)?, Some(2));
 /// for (number, line) in (0..).zip(lines) {
@@ -93,7 +99,7 @@ impl Stored {
 /// }
 /// assert_eq!(orders.offsets(0)?, 0..3);
 ///
-/// let refused = loader.send(3, Record::new("late")).unwrap_err(); // another has taken its place
+/// let refused = loader.send(3, Record::new("late")).unwrap_err(); // fenced by the newer instance
 /// assert!(matches!(*refused.error, Error::ProducerFenced { epoch: 0, current: 1, .. }));
 /// # Ok(())
 /// # }
@@ -102,7 +108,7 @@ impl Stored {
 #[doc(alias = "transactional.id")]
 pub struct IdempotentProducer {
     topic: Topic,
-    /// To write to the topic.
+    /// Cached authorization to write to the topic.
     permit: Permit,
     meter: Meter,
     on_throttle: OnThrottle,
@@ -111,13 +117,14 @@ pub struct IdempotentProducer {
     acks: Acks,
     partitioner: Arc<dyn Partitioner>,
     builder: BatchBuilder,
-    /// Partitions that know of its epoch. The topic may have more by now.
+    /// The number of partitions on which this producer's epoch is known to be current. The topic may have more
+    /// partitions by now.
     partitions: PartitionId,
-    /// By partition, the lowest number that was refused and not stored since.
+    /// For each partition, the lowest sequence number that failed and has not been stored since.
     owed: BTreeMap<PartitionId, u64>,
 }
 
-/// A record on its way: its place in what was given, and its number.
+/// A record to send, with its index in the caller's input and its sequence number.
 struct Numbered<'r, 'b> {
     at: usize,
     number: u64,
@@ -125,15 +132,19 @@ struct Numbered<'r, 'b> {
 }
 
 impl ProducerBuilder {
-    /// Makes a producer that stores each record once: see [`IdempotentProducer`]. Takes the place of the one that has
-    /// this name now, in this topic. Linger and batch size do not count: what is given together is sent together.
+    /// Creates an [`IdempotentProducer`], which stores each record exactly once. Fences any existing producer with this
+    /// name on this topic.
     ///
-    /// Waits for the disk once: the name's new epoch must be there before it is used.
+    /// The linger and batch size settings are ignored: each call sends its records immediately. Creating the producer
+    /// blocks for one fsync, because the new epoch must be durable before it is used.
     ///
     /// # Errors
-    /// [`Error::InvalidName`] for a name that is not one of a topic either; [`Error::InvalidConfig`] if the topic has
-    /// 10,000 names; [`Error::Denied`]; [`Error::Closed`] once the broker is closed; [`Error::Io`],
-    /// [`Error::StorageFull`]; [`Error::NoCluster`] for [`Acks::Replicated`] without one.
+    /// - [`Error::InvalidName`] if `name` breaks the rules for topic names.
+    /// - [`Error::InvalidConfig`] if the topic already has 10,000 producer names.
+    /// - [`Error::Denied`] if the caller may not write to the topic.
+    /// - [`Error::Closed`] if the broker is closed.
+    /// - [`Error::Io`] or [`Error::StorageFull`] if the epoch cannot be stored.
+    /// - [`Error::NoCluster`] if [`Acks::Replicated`] is used on a standalone broker.
     pub fn build_idempotent(self, name: &str) -> Result<IdempotentProducer> {
         let Self { topic, acks, partitioner, on_throttle, .. } = self;
         let home = topic.home();
@@ -164,28 +175,31 @@ impl ProducerBuilder {
 }
 
 impl IdempotentProducer {
-    /// Stores a record unless it is stored already, and waits until it is as safe as the acks say, in either case.
+    /// Appends a record unless it is a duplicate. In both cases, blocks until the stored record is as durable as the
+    /// producer's acks require.
     ///
     /// # Errors
-    /// [`SendError`] gives the record back with the reason, among them [`Error::ProducerFenced`] and
-    /// [`Error::OutOfOrderSequence`]. Send it again with the same number.
+    /// [`SendError`] contains the record and the cause, such as [`Error::ProducerFenced`] or
+    /// [`Error::OutOfOrderSequence`]. To retry, resend the record with the same sequence number.
     pub fn send<'a>(&mut self, sequence: u64, record: Record<'a>) -> Result<Stored, SendError<'a>> {
         let sent = self.choose(sequence, &record).and_then(|partition| {
             let mut stored = [None];
             self.send_to(partition, &[Numbered { at: 0, number: sequence, record: &record }], &mut stored)?;
             let [stored] = stored;
-            Ok(stored.expect("it was stored, now or before"))
+            Ok(stored.expect("a successful send has an outcome"))
         });
         sent.map_err(|error| SendError::new(record, error))
     }
 
-    /// Stores many records, each unless it is stored already, and waits until all are as safe as the acks say. The
-    /// numbers must rise. The result is in their order.
+    /// Appends the records that are not duplicates, and blocks until all of them are as durable as the producer's acks
+    /// require. Returns the outcomes in input order.
     ///
-    /// Each partition gets its records as one batch, or as few as fit `max_message_bytes`.
+    /// The sequence numbers must be strictly increasing. The records for each partition are written as one batch, or as
+    /// few batches as `max_message_bytes` allows.
     ///
     /// # Errors
-    /// As [`send`](Self::send). Some of the records may be stored then; send the same again.
+    /// Fails for the same reasons as [`send`](Self::send), or with [`Error::InvalidRecord`] if the numbers do not
+    /// increase. Some records may have been stored; resending the whole batch is safe.
     ///
     /// ```
     /// # use headwater::{Broker, Record};
@@ -204,13 +218,14 @@ impl IdempotentProducer {
         if let Some([(before, _), (after, _)]) =
             records.array_windows().find(|[(before, _), (after, _)]| before >= after)
         {
-            let what = format!("the numbers of a batch must rise, but {after} comes behind {before}; nothing was sent");
+            let what =
+                format!("sequence numbers in a batch must increase, but {after} follows {before}; nothing was sent");
             return Err(Error::InvalidRecord { what });
         }
         let mut by_partition: BTreeMap<PartitionId, Vec<Numbered<'_, '_>>> = BTreeMap::new();
         for (at, (number, record)) in records.iter().enumerate() {
             let partition = self.choose(*number, record)?;
-            // Before anything is sent: what can never be sent refuses them all.
+            // Validate first, so that an oversized record fails the call before any record is sent.
             check_size(self.topic.partition(partition)?, self.limit(), encoded_len(&with_number(record, &[0; 8])))?;
             by_partition.entry(partition).or_default().push(Numbered { at, number: *number, record });
         }
@@ -219,19 +234,26 @@ impl IdempotentProducer {
         while let Some((partition, some)) = partitions.next() {
             let sent = self.send_to(*partition, some, &mut stored);
             if sent.is_err() {
-                // Those that were not tried are owed as well.
+                // The records of the partitions that were not attempted must be resent too.
                 partitions.for_each(|(partition, some)| self.owe(*partition, some[0].number));
                 return sent.map(|()| Vec::new());
             }
         }
-        Ok(stored.into_iter().map(|stored| stored.expect("all were stored, now or before")).collect())
+        Ok(stored
+            .into_iter()
+            .map(|stored| stored.expect("every record has an outcome after a successful send"))
+            .collect())
     }
 
-    /// The highest number that a partition has stored under this name, as safe as the acks say; `None` if it has none.
-    /// Whoever knows where each record goes can go on right behind it.
+    /// Returns the highest sequence number that a partition has stored under this producer's name, or `None` if it has
+    /// none. Blocks until that record is as durable as the producer's acks require.
+    ///
+    /// If you know the partition of each record, you can resume right after this number.
     ///
     /// # Errors
-    /// [`Error::UnknownPartition`]; [`Error::ProducerFenced`]; [`Error::Fenced`] if what it has cannot be synced.
+    /// - [`Error::UnknownPartition`] if the partition does not exist.
+    /// - [`Error::ProducerFenced`] if a newer instance has taken over the name.
+    /// - [`Error::Fenced`] if the partition has failed and cannot be fsynced.
     pub fn last_sequence(&self, partition: PartitionId) -> Result<Option<u64>> {
         self.permit.check()?;
         self.topic.home().check_open()?;
@@ -241,23 +263,26 @@ impl IdempotentProducer {
         Ok(standing.last_number)
     }
 
-    /// The number up to which everything that was ever sent is stored, whichever partition it went to: nothing up to it
-    /// needs to be sent again. The least of the partitions' last numbers; `None` while one of them has none.
+    /// Returns the sequence number up to which every record sent is stored, across all partitions. Records up to and
+    /// including this number need not be resent.
+    ///
+    /// This is the minimum of [`last_sequence`](Self::last_sequence) over all partitions, or `None` if any partition
+    /// has no record from this producer.
     ///
     /// # Errors
-    /// As [`last_sequence`](Self::last_sequence).
+    /// Returns the same errors as [`last_sequence`](Self::last_sequence).
     pub fn stored_up_to(&self) -> Result<Option<u64>> {
         let partitions = 0..self.topic.config().partitions;
         let last = partitions.map(|partition| self.last_sequence(partition)).collect::<Result<Option<Vec<_>>>>()?;
         Ok(last.and_then(|last| last.into_iter().min()))
     }
 
-    /// The name.
+    /// Returns the producer's name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The topic.
+    /// Returns the topic that this producer writes to.
     pub fn topic(&self) -> &Topic {
         &self.topic
     }
@@ -278,7 +303,7 @@ impl IdempotentProducer {
         self.topic.config().max_message_bytes as usize
     }
 
-    /// Stores what one partition gets: in order, as few batches as may be.
+    /// Appends one partition's records in order, in as few batches as possible, and writes each outcome to `stored`.
     fn send_to(
         &mut self,
         partition: PartitionId,
@@ -302,7 +327,7 @@ impl IdempotentProducer {
             for Numbered { at, number, .. } in before {
                 stored[*at] = Some(Stored::Before(places.get(number).map(metadata)));
             }
-            // What was stored before is to be as safe as was asked for now.
+            // The originals of the duplicates must also satisfy this producer's acks.
             end = standing.end;
         }
         let mut sequence = standing.next;
@@ -327,8 +352,9 @@ impl IdempotentProducer {
         sent.and_then(|()| opened.wait_for(self.acks, end))
     }
 
-    /// Partitions were added, and whoever had taken our place before is not known there. Who takes it from now on tells
-    /// all that were counted before we asked.
+    /// Checks that this producer has not been fenced before it uses newly added partitions, which do not know of
+    /// earlier epoch changes. The partition count is read before the check, so any later instance raises the epoch on
+    /// all of the counted partitions.
     fn meet_added(&mut self) -> Result<()> {
         let partitions = self.topic.partition_count();
         self.topic.home().producer_ids.check(self.topic.id(), &self.name, &self.identity)?;
@@ -336,7 +362,7 @@ impl IdempotentProducer {
         Ok(())
     }
 
-    /// Takes records into the next batch, as many as fit; returns how many.
+    /// Encodes as many records as fit into the next batch, and returns their number.
     fn fill(&mut self, opened: &Partition, some: &[Numbered<'_, '_>]) -> Result<usize> {
         let (limit, now) = (self.limit(), self.topic.home().clock.now());
         self.builder.clear();
@@ -365,7 +391,8 @@ impl IdempotentProducer {
         opened.append(Appending { bytes: builder.seal(), count, max_timestamp })
     }
 
-    /// Refuses numbers above one that was refused before and does not come again: it would later be taken as stored.
+    /// Rejects a send that skips a sequence number that failed earlier. Otherwise, a later resend of that record would
+    /// be mistaken for a duplicate.
     fn check_owed(&mut self, opened: &Partition, new: &[Numbered<'_, '_>], last_number: Option<u64>) -> Result<()> {
         let partition = opened.name();
         let Some(&expected) = self.owed.get(&partition.partition) else { return Ok(()) };
@@ -383,12 +410,12 @@ impl IdempotentProducer {
         }
     }
 
-    /// A record was refused.
+    /// Records that `number` failed and must be resent, unless the record itself is invalid.
     fn note_refusal(&mut self, partition: PartitionId, number: u64, error: &Error) {
         if !error.is_invalid_input() {
             self.owe(partition, number);
         } else if self.owed.get(&partition) == Some(&number) {
-            // It can never be stored, and the caller knows: what follows may be.
+            // The record can never be stored, and the caller gets the error, so allow higher numbers.
             self.owed.remove(&partition);
         }
     }
@@ -398,7 +425,7 @@ impl IdempotentProducer {
     }
 }
 
-/// The record as it is stored. The slice holds the number.
+/// Returns the record with its sequence number appended as a header.
 fn with_number<'n>(record: &Record<'n>, number: &'n [u8; 8]) -> Record<'n> {
     let mut numbered = record.clone();
     numbered.headers.push(Header { name: SEQUENCE_HEADER, value: Some(number) });
@@ -412,7 +439,8 @@ fn check_size(opened: &Partition, limit: usize, size: usize) -> Result<()> {
     Ok(())
 }
 
-/// Where the producer's last records lie, by number. What cannot be read is left out: that it is stored is known.
+/// Returns the offsets of the producer's most recent records by sequence number. Skips unreadable batches: their
+/// records are still known to be duplicates, only without an offset.
 fn places(opened: &Partition, standing: &Standing) -> BTreeMap<u64, Offset> {
     let log = opened.log();
     let mut places = BTreeMap::new();

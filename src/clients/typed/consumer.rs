@@ -1,4 +1,4 @@
-//! Values on their way out, and records that are none.
+//! The typed consumer: decodes record values and reports the records that fail to decode.
 
 use std::any::type_name;
 use std::fmt;
@@ -11,11 +11,12 @@ use crate::common::codec::Codec;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicName, TopicPartition};
 
-/// Reads values, as a [`Consumer`] reads bytes: the same positions, groups and commits.
+/// A [`Consumer`] that decodes record values as `T`. Positions, groups and commits work as for the untyped consumer.
 ///
-/// A record that does not decode stops nobody who does not want to be stopped: its place in the batch is an error that
-/// holds the record. Pass over it, send its bytes elsewhere, or return the error: then nothing of the batch is
-/// committed, and whoever comes next for the group meets it again.
+/// A record that fails to decode does not fail the poll. The batch yields a [`DecodeError`] in its place, which
+/// contains the raw record. You can skip it, forward its bytes to another topic, or return the error without
+/// committing. An uncommitted record is delivered again only after a seek, a reassignment or a restart; if you keep
+/// polling, this consumer continues after the batch.
 ///
 /// ```
 /// use headwater::{Broker, Record, Start, codec::Utf8};
@@ -52,27 +53,28 @@ impl<T, C: Codec<T>> TypedConsumer<T, C> {
         Self { consumer, coder }
     }
 
-    /// Lends the next records, waiting for at most `timeout` if there are none; `None` when there still are none.
-    /// None of them is decoded yet.
+    /// Returns the next batch of records, blocking for up to `timeout` if none are available. Returns `None` on
+    /// timeout. Records are decoded lazily, during iteration.
     ///
     /// # Errors
-    /// As [`Consumer::poll`].
+    /// Returns the same errors as [`Consumer::poll`].
     pub fn poll(&mut self, timeout: Duration) -> Result<Option<TypedBatch<'_, T, C>>> {
         let Self { consumer, coder } = self;
         Ok(consumer.poll(timeout)?.map(|batch| TypedBatch { batch, coder }))
     }
 
-    /// As [`poll`](Self::poll) without an end to the waiting, for tasks of any runtime. Cancel-safe.
+    /// Waits asynchronously for the next batch of records. This is [`poll`](Self::poll) without a timeout. It is
+    /// cancel-safe and works on any async runtime.
     ///
     /// # Errors
-    /// As [`Consumer::poll`].
+    /// Returns the same errors as [`Consumer::poll`].
     pub async fn poll_async(&mut self) -> Result<TypedBatch<'_, T, C>> {
         let Self { consumer, coder } = self;
         Ok(TypedBatch { batch: consumer.poll_async().await?, coder })
     }
 
-    /// As [`poll`](Self::poll), and says when partitions come and go, and which topics cannot be opened; see
-    /// [`Consumer::poll_event`].
+    /// Returns the next event, blocking for up to `timeout` if there is none. Besides records, events report assignment
+    /// changes and topics that cannot be opened; see [`Consumer::poll_event`].
     ///
     /// ```
     /// use headwater::{Broker, Start, TypedEvent, codec::Utf8};
@@ -82,9 +84,9 @@ impl<T, C: Codec<T>> TypedConsumer<T, C> {
     /// broker.topic("orders").create()?.typed(Utf8).producer()?.send(&"paid 19.90".to_owned())?;
     /// let consumer = broker.consumer("billing", Start::Earliest).topics(["orders"]).build()?;
     /// let mut billing = consumer.typed::<String, _>(Utf8);
-    /// let Some(TypedEvent::Assigned(partitions)) = billing.poll_event(Duration::ZERO)? else { panic!("it is new") };
+    /// let Some(TypedEvent::Assigned(partitions)) = billing.poll_event(Duration::ZERO)? else { panic!("no event") };
     /// assert_eq!((partitions[0].0.to_string(), partitions[0].1), ("orders-0".to_owned(), 0));
-    /// let Some(TypedEvent::Records(batch)) = billing.poll_event(Duration::ZERO)? else { panic!("one is there") };
+    /// let Some(TypedEvent::Records(batch)) = billing.poll_event(Duration::ZERO)? else { panic!("no records") };
     /// assert_eq!(batch.iter().next().expect("a record")?.into_value().as_deref(), Some("paid 19.90"));
     /// batch.commit()?;
     /// assert!(billing.poll_event(Duration::ZERO)?.is_none());
@@ -93,27 +95,28 @@ impl<T, C: Codec<T>> TypedConsumer<T, C> {
     /// ```
     ///
     /// # Errors
-    /// As [`Consumer::poll`].
+    /// Returns the same errors as [`Consumer::poll`].
     pub fn poll_event(&mut self, timeout: Duration) -> Result<Option<TypedEvent<'_, T, C>>> {
         let Self { consumer, coder } = self;
         Ok(consumer.poll_event(timeout)?.map(|event| TypedEvent::new(event, coder)))
     }
 
-    /// As [`poll_event`](Self::poll_event) without an end to the waiting, for tasks of any runtime. Cancel-safe.
+    /// Waits asynchronously for the next event. This is [`poll_event`](Self::poll_event) without a timeout. It is
+    /// cancel-safe and works on any async runtime.
     ///
     /// # Errors
-    /// As [`Consumer::poll`].
+    /// Returns the same errors as [`Consumer::poll`].
     pub async fn poll_event_async(&mut self) -> Result<TypedEvent<'_, T, C>> {
         let Self { consumer, coder } = self;
         Ok(TypedEvent::new(consumer.poll_event_async().await?, coder))
     }
 
-    /// The consumer without its type: positions, seeking, lag, and whatever else it can do.
+    /// Returns the underlying untyped consumer, for example to seek or to read positions and lag.
     pub fn untyped(&mut self) -> &mut Consumer {
         &mut self.consumer
     }
 
-    /// The consumer, which has no type any more.
+    /// Converts this consumer back into an untyped one.
     pub fn into_untyped(self) -> Consumer {
         self.consumer
     }
@@ -125,23 +128,24 @@ impl<T, C> fmt::Debug for TypedConsumer<T, C> {
     }
 }
 
-/// What [`TypedConsumer::poll_event`] tells: an [`Event`] whose records have a type.
+/// An event returned by [`TypedConsumer::poll_event`]: an [`Event`] with typed records.
 #[non_exhaustive]
-#[must_use = "what is not looked at was polled in vain"]
+#[must_use = "an event is returned only once and may contain records"]
 pub enum TypedEvent<'a, T, C> {
-    /// As [`Event::Records`].
+    /// A batch of typed records; see [`Event::Records`].
     Records(TypedBatch<'a, T, C>),
-    /// As [`Event::Assigned`].
+    /// Newly assigned partitions with their start offsets; see [`Event::Assigned`].
     Assigned(Vec<(TopicPartition, Offset)>),
-    /// As [`Event::Revoked`].
+    /// Partitions that the group wants back; see [`Event::Revoked`].
     Revoked(Revoked),
-    /// As [`Event::Lost`].
+    /// Partitions that the consumer no longer owns; see [`Event::Lost`].
     Lost(Vec<TopicPartition>),
-    /// As [`Event::Unopened`].
+    /// A matching topic that cannot be opened; see [`Event::Unopened`].
+    #[doc(alias = "TopicUnavailable")]
     Unopened {
-        /// The topic.
+        /// The name of the unavailable topic.
         topic: TopicName,
-        /// Why.
+        /// The error from opening the topic.
         error: Error,
     },
 }
@@ -172,44 +176,47 @@ impl<T, C> fmt::Debug for TypedEvent<'_, T, C> {
     }
 }
 
-/// Records on loan from the log, each decoded when it is looked at.
+/// The records returned by one typed poll. They borrow from the log and are decoded during iteration.
 ///
-/// [`commit`](Self::commit) it when the work is done; dropping it commits nothing.
-#[must_use = "what is not looked at was polled in vain"]
+/// Call [`commit`](Self::commit) after processing them. Dropping the batch commits nothing and does not rewind the
+/// consumer.
+#[must_use = "the consumer has advanced past these records; the next poll will not return them"]
 pub struct TypedBatch<'a, T, C> {
     batch: Batch<'a>,
     coder: &'a Coder<T, C>,
 }
 
 impl<'a, T, C: Codec<T>> TypedBatch<'a, T, C> {
-    /// The records, partition by partition and in order within each. Each walk over them decodes anew.
+    /// Returns an iterator that decodes the records, grouped by partition and in offset order within each partition.
+    /// Each iteration decodes them again.
     pub fn iter(&self) -> TypedRecords<'_, T, C> {
         TypedRecords { records: self.batch.iter(), coder: self.coder }
     }
 
-    /// Tells the group that these records, and all before them in their partitions, are done with; see
-    /// [`Batch::commit`]. That includes those that did not decode.
+    /// Commits the offsets after this batch, marking its records and all earlier records of their partitions as
+    /// processed. This includes records that failed to decode. See [`Batch::commit`].
     ///
     /// # Errors
-    /// As [`Batch::commit`].
+    /// Returns the same errors as [`Batch::commit`].
     pub fn commit(self) -> Result<()> {
         self.batch.commit()
     }
 
-    /// As [`commit`](Self::commit), for tasks. Cancelling it may leave the commit noted or not.
+    /// Commits the batch asynchronously; see [`commit`](Self::commit). If the future is cancelled, the commit may or
+    /// may not take effect.
     ///
     /// # Errors
-    /// As [`commit`](Self::commit).
+    /// Returns the same errors as [`commit`](Self::commit).
     pub async fn commit_async(self) -> Result<()> {
         self.batch.commit_async().await
     }
 
-    /// The batch without its type.
+    /// Returns the underlying untyped batch.
     pub fn untyped(&self) -> &Batch<'a> {
         &self.batch
     }
 
-    /// The same for good: to commit it with an atomic batch, say.
+    /// Converts this batch into an untyped one, for example to commit it together with an atomic batch.
     pub fn into_untyped(self) -> Batch<'a> {
         self.batch
     }
@@ -230,7 +237,7 @@ impl<T, C> fmt::Debug for TypedBatch<'_, T, C> {
     }
 }
 
-/// The records of a [`TypedBatch`].
+/// An iterator that decodes the records of a [`TypedBatch`].
 pub struct TypedRecords<'a, T, C> {
     records: Records<'a>,
     coder: &'a Coder<T, C>,
@@ -268,7 +275,7 @@ fn decode<'a, T>(
         Ok(value) => Ok(TypedConsumerRecord { record, value: Some(value) }),
         Err(error) => {
             let what = format!(
-                "offset {} of {}-{} is no value of type {}",
+                "offset {} of {}-{} cannot be decoded as {}",
                 record.offset(),
                 record.topic(),
                 record.partition(),
@@ -279,7 +286,8 @@ fn decode<'a, T>(
     }
 }
 
-/// A record and its value. It leads to the [`ConsumerRecord`]: key, headers, timestamp, offset, topic, partition.
+/// A consumed record with its decoded value. Dereferences to [`ConsumerRecord`] for the key, headers, timestamp,
+/// offset, topic and partition.
 #[derive(Clone, Copy, Debug)]
 pub struct TypedConsumerRecord<'a, T> {
     record: ConsumerRecord<'a>,
@@ -287,17 +295,17 @@ pub struct TypedConsumerRecord<'a, T> {
 }
 
 impl<'a, T> TypedConsumerRecord<'a, T> {
-    /// The value; `None` for a tombstone.
+    /// Returns the decoded value, or `None` for a tombstone.
     pub fn value(&self) -> Option<&T> {
         self.value.as_ref()
     }
 
-    /// The value to be kept; `None` for a tombstone.
+    /// Consumes the record and returns the decoded value, or `None` for a tombstone.
     pub fn into_value(self) -> Option<T> {
         self.value
     }
 
-    /// The record without its type, its value as bytes.
+    /// Returns the untyped record, whose value is the raw bytes.
     pub fn untyped(&self) -> ConsumerRecord<'a> {
         self.record
     }
@@ -311,13 +319,13 @@ impl<'a, T> Deref for TypedConsumerRecord<'a, T> {
     }
 }
 
-/// A record whose bytes are no value of the type that was asked for, and what the codec said.
+/// A record that could not be decoded as the requested type, with the codec's error.
 ///
-/// Converts into [`Error`] with `?` where the record is not wanted. It borrows from the batch, so in a function that
-/// returns `Box<dyn std::error::Error>` write `.map_err(Error::from)?`.
+/// `?` converts it into [`Error`], dropping the record. It borrows from the batch, so write `.map_err(Error::from)?` in
+/// a function that returns `Box<dyn std::error::Error>`.
 #[derive(Clone, Debug)]
 pub struct DecodeError<'a> {
-    /// The record as it lies in the log.
+    /// The raw record.
     pub record: ConsumerRecord<'a>,
     /// An [`Error::Codec`] that names topic, partition and offset.
     pub error: Box<Error>,

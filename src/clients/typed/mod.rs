@@ -1,7 +1,7 @@
-//! Typed topics: values go in and come out, and a [`Codec`] stands between them and the records' bytes.
+//! Typed topics: a [`Codec`] converts between the application's values and record bytes.
 //!
-//! Nothing in the log says what its values are. So a topic is typed by whoever opens it, and a record that does not
-//! decode is one more thing that may be in there: it is handed out with its bytes and its place, never passed over.
+//! The log stores no type information, so the code that opens a topic chooses the type, and any record may fail to
+//! decode. Such a record is returned as an error with its bytes and offset. It is never skipped silently.
 
 pub(crate) mod producer;
 pub(crate) mod consumer;
@@ -21,10 +21,10 @@ use crate::common::codec::Codec;
 use crate::common::config::Start;
 use crate::common::error::Result;
 
-/// A topic whose values are `T`, by the word of whoever opened it.
+/// A view of a topic that encodes and decodes its values as `T`.
 ///
-/// Cheap to clone, usable from any thread. Untyped and typed producers and consumers of one topic get along: the type
-/// is theirs, the topic keeps bytes.
+/// The handle is cheap to clone and can be used from any thread. The topic itself stores only bytes and does not check
+/// the type, so typed and untyped clients can share it.
 ///
 /// ```
 /// use headwater::{Broker, Error, Record, Start, TypedRecord, codec::Utf8};
@@ -36,7 +36,7 @@ use crate::common::error::Result;
 /// let mut producer = orders.producer()?;
 /// producer.send_keyed("customer-9", &"paid 19.90".to_owned())?;
 /// producer.send(TypedRecord::tombstone("customer-9"))?;
-/// topic.producer()?.send(Record::new(b"\xff\xff"))?; // somebody else, without a type
+/// topic.producer()?.send(Record::new(b"\xff\xff"))?; // an untyped producer writes invalid UTF-8
 ///
 /// let mut consumer = orders.consumer(Start::Earliest)?;
 /// let batch = consumer.poll(Duration::ZERO)?.expect("three records");
@@ -55,14 +55,15 @@ pub struct TypedTopic<T, C> {
 }
 
 impl Topic {
-    /// This topic with values of type `T`. What is in the log is not looked at: it shows when it is read.
+    /// Returns a view of this topic with values of type `T`. Existing records are not checked; decoding errors appear
+    /// when they are read.
     pub fn typed<T, C: Codec<T>>(&self, codec: C) -> TypedTopic<T, C> {
         TypedTopic { topic: self.clone(), coder: Coder::new(codec) }
     }
 }
 
 impl Producer {
-    /// This producer for values of type `T`, with all its settings.
+    /// Converts this producer into one that sends values of type `T`, keeping its settings.
     ///
     /// ```
     /// use headwater::{Acks, Broker, codec::Bytes};
@@ -79,7 +80,7 @@ impl Producer {
 }
 
 impl Consumer {
-    /// This consumer for values of type `T`, with its group, positions and settings.
+    /// Converts this consumer into one that reads values of type `T`, keeping its group, positions and settings.
     ///
     /// ```
     /// use headwater::{Broker, Record, Start, codec::Utf8};
@@ -91,7 +92,7 @@ impl Consumer {
     /// let mut billing = consumer.typed::<String, _>(Utf8);
     /// while let Some(batch) = billing.poll(Duration::ZERO)? {
     ///     for record in &batch {
-    ///         assert_eq!(record?.value().map(String::as_str), Some("paid 19.90")); // or stop at what does not decode
+    ///         assert_eq!(record?.value().map(String::as_str), Some("paid 19.90")); // `?` stops at a decoding error
     ///     }
     ///     batch.commit()?;
     /// }
@@ -104,15 +105,15 @@ impl Consumer {
 }
 
 impl<T, C: Codec<T>> TypedTopic<T, C> {
-    /// A producer with the defaults; see [`Topic::producer`].
+    /// Creates a typed producer with the default settings; see [`Topic::producer`].
     ///
     /// # Errors
-    /// As [`ProducerBuilder::build`].
+    /// Returns the same errors as [`ProducerBuilder::build`].
     pub fn producer(&self) -> Result<TypedProducer<T, C>> {
         self.producer_with(|builder| builder)
     }
 
-    /// A producer that is set up by `set`.
+    /// Creates a typed producer, calling `set` to configure the builder.
     ///
     /// ```
     /// use headwater::{Acks, Broker, codec::Utf8};
@@ -127,25 +128,25 @@ impl<T, C: Codec<T>> TypedTopic<T, C> {
     /// ```
     ///
     /// # Errors
-    /// As [`ProducerBuilder::build`].
+    /// Returns the same errors as [`ProducerBuilder::build`].
     pub fn producer_with(&self, set: impl FnOnce(ProducerBuilder) -> ProducerBuilder) -> Result<TypedProducer<T, C>> {
         let producer = set(self.topic.producer_builder()).build()?;
         Ok(TypedProducer::new(producer, self.coder.clone()))
     }
 
-    /// A consumer without a group; see [`Topic::consumer`]. One with a group is made by
+    /// Creates a typed consumer without a group; see [`Topic::consumer`]. For a consumer in a group, use
     /// [`Consumer::typed`].
     ///
     /// # Errors
-    /// As [`ConsumerBuilder::build`].
+    /// Returns the same errors as [`ConsumerBuilder::build`].
     pub fn consumer(&self, start: Start) -> Result<TypedConsumer<T, C>> {
         self.consumer_with(start, |builder| builder)
     }
 
-    /// A consumer without a group that is set up by `set`.
+    /// Creates a typed consumer without a group, calling `set` to configure the builder.
     ///
     /// # Errors
-    /// As [`ConsumerBuilder::build`].
+    /// Returns the same errors as [`ConsumerBuilder::build`].
     pub fn consumer_with(
         &self,
         start: Start,
@@ -155,7 +156,7 @@ impl<T, C: Codec<T>> TypedTopic<T, C> {
         Ok(TypedConsumer::new(consumer, self.coder.clone()))
     }
 
-    /// The topic without its type.
+    /// Returns the underlying untyped topic.
     pub fn untyped(&self) -> &Topic {
         &self.topic
     }
@@ -173,10 +174,10 @@ impl<T, C> fmt::Debug for TypedTopic<T, C> {
     }
 }
 
-/// A codec that is shared, and the type it is used for.
+/// A shared codec, tagged with its value type.
 struct Coder<T, C> {
     codec: Arc<C>,
-    /// Values pass through and none is kept: threads may share a coder of values that they cannot share.
+    /// No `T` is stored, so the `fn` marker keeps the coder `Send` and `Sync` even if `T` is not.
     values: PhantomData<fn(T) -> T>,
 }
 

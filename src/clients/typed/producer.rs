@@ -1,4 +1,4 @@
-//! Values on their way in.
+//! The typed producer: encodes values and sends them.
 
 use std::any::type_name;
 use std::fmt;
@@ -12,9 +12,10 @@ use crate::common::error::{Error, Result};
 use crate::common::record::Record;
 use crate::common::types::{PartitionId, Timestamp};
 
-/// A value on its way in, borrowed, with what a [`Record`] has besides.
+/// A record to send, made of a borrowed value of type `T` and the optional key, headers, timestamp and partition of a
+/// [`Record`].
 ///
-/// A plain `&value` becomes one by itself.
+/// The send methods also accept a plain `&value`, which converts into a `TypedRecord`.
 ///
 /// ```
 /// use headwater::{Broker, TypedRecord, codec::Utf8};
@@ -32,46 +33,46 @@ use crate::common::types::{PartitionId, Timestamp};
 #[must_use = "a record does nothing until it is sent"]
 pub struct TypedRecord<'a, T> {
     value: Option<&'a T>,
-    /// All but the value.
+    /// The record's fields other than the value.
     rest: Record<'a>,
 }
 
 impl<'a, T> TypedRecord<'a, T> {
-    /// A record with this value, without a key, stamped with the time of sending.
+    /// Creates a record with this value and no key. Its timestamp defaults to the time of sending.
     pub fn new(value: &'a T) -> Self {
         Self { value: Some(value), rest: Record::new(&[]) }
     }
 
-    /// A record that says that nothing holds for `key` any longer: it has no value.
+    /// Creates a tombstone: a record without a value, which marks `key` as deleted.
     pub fn tombstone<K: AsRef<[u8]> + ?Sized>(key: &'a K) -> Self {
         Self { value: None, rest: Record::tombstone(key) }
     }
 
-    /// As [`Record::key`].
+    /// Sets the key; see [`Record::key`].
     pub fn key<K: AsRef<[u8]> + ?Sized>(mut self, key: &'a K) -> Self {
         self.rest = self.rest.key(key);
         self
     }
 
-    /// As [`Record::header`].
+    /// Adds a header; see [`Record::header`].
     pub fn header<V: AsRef<[u8]> + ?Sized>(mut self, name: &'a str, value: &'a V) -> Self {
         self.rest = self.rest.header(name, value);
         self
     }
 
-    /// As [`Record::timestamp`].
+    /// Sets the timestamp; see [`Record::timestamp`].
     pub fn timestamp(mut self, timestamp: impl Into<Timestamp>) -> Self {
         self.rest = self.rest.timestamp(timestamp);
         self
     }
 
-    /// As [`Record::partition`].
+    /// Sets the partition explicitly; see [`Record::partition`].
     pub fn partition(mut self, partition: PartitionId) -> Self {
         self.rest = self.rest.partition(partition);
         self
     }
 
-    /// The record with its value as bytes.
+    /// Builds the untyped record with `bytes` as its encoded value.
     fn with_bytes<'b>(&self, bytes: Option<&'b [u8]>) -> Record<'b>
     where
         'a: 'b,
@@ -101,9 +102,9 @@ impl<T: fmt::Debug> fmt::Debug for TypedRecord<'_, T> {
     }
 }
 
-/// Sends values to a topic, as a [`Producer`] sends bytes.
+/// A [`Producer`] that encodes and sends values of type `T`.
 ///
-/// Values are only borrowed: a refused one is still the caller's.
+/// Values are only borrowed, so the caller still has the value after a failed send.
 ///
 /// ```
 /// use headwater::{Broker, codec::Utf8};
@@ -119,11 +120,11 @@ impl<T: fmt::Debug> fmt::Debug for TypedRecord<'_, T> {
 pub struct TypedProducer<T, C> {
     producer: Producer,
     coder: Coder<T, C>,
-    /// What values are encoded in, kept from one to the next.
+    /// The encoding buffer, reused between sends.
     bytes: Vec<u8>,
 }
 
-/// A buffer that one large value has made larger than this is not kept.
+/// The maximum capacity that the encoding buffer keeps between sends.
 const BYTES_KEPT: usize = 256 << 10;
 
 impl<T, C: Codec<T>> TypedProducer<T, C> {
@@ -131,10 +132,10 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
         Self { producer, coder, bytes: Vec::new() }
     }
 
-    /// Sends one value and waits until it is as safe as the acks say.
+    /// Encodes and sends one value, and blocks until it is as durable as the producer's acks require.
     ///
     /// # Errors
-    /// [`Error::Codec`] if it cannot be encoded, and as [`Producer::send`].
+    /// Returns [`Error::Codec`] if the value cannot be encoded, and the errors of [`Producer::send`].
     pub fn send<'a>(&mut self, record: impl Into<TypedRecord<'a, T>>) -> Result<RecordMetadata>
     where
         T: 'a,
@@ -144,20 +145,20 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
         self.producer.send(record.with_bytes(bytes.map(|range| &self.bytes[range]))).map_err(Error::from)
     }
 
-    /// Sends one value with a key: `send(TypedRecord::new(value).key(key))`.
+    /// Sends one value with a key. Shorthand for `send(TypedRecord::new(value).key(key))`.
     ///
     /// # Errors
-    /// As [`send`](Self::send).
+    /// Returns the same errors as [`send`](Self::send).
     pub fn send_keyed<K: AsRef<[u8]> + ?Sized>(&mut self, key: &K, value: &T) -> Result<RecordMetadata> {
         self.send(TypedRecord::new(value).key(key))
     }
 
-    /// Takes one value to be sent with others, and returns at once with a ticket for it; see
-    /// [`Producer::send_nowait`].
+    /// Encodes a value, adds it to the current batch and returns a [`SendFuture`] without waiting for the
+    /// acknowledgement; see [`Producer::send_nowait`].
     ///
     /// # Errors
-    /// As [`send`](Self::send) if it cannot be taken. What happens to it later the ticket tells, and gives back its
-    /// bytes.
+    /// Returns the errors of [`send`](Self::send) if the record is rejected immediately. The future reports later
+    /// failures, with the record in encoded form.
     pub fn send_nowait<'a>(&mut self, record: impl Into<TypedRecord<'a, T>>) -> Result<Ticket>
     where
         T: 'a,
@@ -167,16 +168,16 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
         self.producer.send_nowait(record.with_bytes(bytes.map(|range| &self.bytes[range]))).map_err(Error::from)
     }
 
-    /// As [`send_nowait`](Self::send_nowait), with a key.
+    /// Sends one value with a key without waiting; see [`send_nowait`](Self::send_nowait).
     ///
     /// # Errors
-    /// As [`send_nowait`](Self::send_nowait).
+    /// Returns the same errors as [`send_nowait`](Self::send_nowait).
     pub fn send_keyed_nowait<K: AsRef<[u8]> + ?Sized>(&mut self, key: &K, value: &T) -> Result<Ticket> {
         self.send_nowait(TypedRecord::new(value).key(key))
     }
 
-    /// Sends many values at once and waits until they are as safe as the acks say; see [`Producer::send_batch`]. All
-    /// are encoded before any is sent.
+    /// Sends several values and blocks until they are as durable as the producer's acks require; see
+    /// [`Producer::send_batch`]. All values are encoded before any is sent.
     ///
     /// ```
     /// use headwater::{Broker, TypedRecord, codec::Utf8};
@@ -190,7 +191,8 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
     /// ```
     ///
     /// # Errors
-    /// [`SendBatchError`] says which values are in the log and why the others are not: with [`Error::Codec`] none is.
+    /// [`SendBatchError`] lists the values that were appended and gives the error for the rest. After [`Error::Codec`],
+    /// none was appended.
     pub fn send_batch<'a, R: Into<TypedRecord<'a, T>>>(
         &mut self,
         records: impl IntoIterator<Item = R>,
@@ -207,28 +209,31 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
         self.producer.send_batch(&records.collect::<Vec<_>>())
     }
 
-    /// Sends what is held back and waits until everything sent so far is as safe as the acks say.
+    /// Sends all buffered records and blocks until every record sent so far is as durable as the producer's acks
+    /// require.
     ///
     /// # Errors
-    /// As [`Producer::flush`].
+    /// Returns the same errors as [`Producer::flush`].
     pub fn flush(&mut self) -> Result<()> {
         self.producer.flush()
     }
 
-    /// Flushes within `timeout` and ends the producer. Dropping it does the same without waiting.
+    /// Flushes with a timeout and closes the producer. Dropping a producer also sends its buffered records, but does
+    /// not wait for them.
     ///
     /// # Errors
-    /// As [`Producer::close`].
+    /// Returns the same errors as [`Producer::close`].
     pub fn close(self, timeout: Duration) -> Result<()> {
         self.producer.close(timeout)
     }
 
-    /// The producer without its type, for whatever else it can do. What is sent through it is bytes.
+    /// Returns the underlying untyped producer. Records sent through it bypass the codec.
     pub fn untyped(&mut self) -> &mut Producer {
         &mut self.producer
     }
 
-    /// Where in `bytes` the value is, encoded alone; `None` for a tombstone.
+    /// Clears the buffer and encodes the record's value into it. Returns the value's byte range, or `None` for a
+    /// tombstone.
     fn encode(&mut self, record: &TypedRecord<'_, T>) -> Result<Option<Range<usize>>> {
         self.clear();
         self.append(record)
@@ -257,7 +262,7 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
 }
 
 impl<T, C> Clone for TypedProducer<T, C> {
-    /// A producer with the same settings and batches of its own.
+    /// Creates a producer with the same settings and its own, empty batches.
     fn clone(&self) -> Self {
         Self { producer: self.producer.clone(), coder: self.coder.clone(), bytes: Vec::new() }
     }

@@ -1,4 +1,4 @@
-//! The thread that polls, hands records to the workers, commits, and gives up what the group wants back.
+//! The dispatcher of `for_each_key`: polls, passes records to the workers, commits, and releases revoked partitions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,33 +20,34 @@ pub(crate) struct Feeder<'r, E> {
     consumer: &'r mut Consumer,
     settings: &'r Settings,
     pool: &'r Pool<E>,
-    /// What was polled from, by track. A partition that goes and comes back has another track then.
+    /// The commit progress of each partition, indexed by track. A partition that is revoked and assigned again gets a
+    /// new track.
     fed: Vec<Fed>,
-    /// The tracks of the partitions that are this consumer's now.
+    /// The tracks of the currently assigned partitions.
     tracks: BTreeMap<TopicIdPartition, TrackId>,
-    /// Partitions that are going.
+    /// Revoked or lost partitions whose records are still being processed.
     leaving: Vec<Leaving>,
     skipped: Vec<Damage>,
 }
 
-/// A partition that was polled from.
+/// The commit progress of a partition from which records were fetched.
 struct Fed {
     topic: TopicId,
     partition: Arc<Partition>,
-    /// What is committed, or need not be.
+    /// The offset up to which no further commit is needed.
     committed: Offset,
 }
 
-/// Partitions that go once nothing of them is at work any more.
+/// Partitions to release once their running records have finished.
 struct Leaving {
     tracks: Vec<TrackId>,
-    /// Gives them up when it is dropped; `None` for those that are gone already.
+    /// Releases the partitions when dropped. `None` if they were lost rather than revoked.
     revoked: Option<Revoked>,
 }
 
-/// What the feeder finds.
+/// A snapshot of the worker pool's state.
 struct Looked {
-    /// How many records may be read.
+    /// The number of records that may still be fetched.
     room: usize,
     is_idle: bool,
     has_failed: bool,
@@ -58,7 +59,7 @@ impl<'r, E> Feeder<'r, E> {
         Self { consumer, settings, pool, fed, tracks, leaving, skipped }
     }
 
-    /// Polls, hands out and commits until it is to end.
+    /// Polls, dispatches and commits until the run is stopped, times out or fails.
     pub(crate) fn feed(&mut self) -> Result<()> {
         let Settings { commit_every, idle_timeout, stop, .. } = self.settings;
         let mut next_commit = Deadline::after(*commit_every);
@@ -78,7 +79,8 @@ impl<'r, E> Feeder<'r, E> {
                 idle_until = None;
                 continue;
             }
-            // Idle before nothing was found: what was done in between may have had something behind it.
+            // `is_idle` was sampled before the empty fetch. A pool that went idle only afterwards may have freed
+            // capacity for more records.
             if is_idle {
                 let until = idle_timeout.map_or(Deadline::never(), Deadline::after);
                 if idle_until.get_or_insert(until).left().is_none() {
@@ -90,8 +92,8 @@ impl<'r, E> Feeder<'r, E> {
         }
     }
 
-    /// Commits what is done and gives up what is leaving, when no worker is left. Has the consumer go on behind what is
-    /// done. What the commit came to, and the damage that was passed over.
+    /// Finishes the run after all workers have exited: commits, releases revoked partitions, and rewinds the consumer
+    /// to the first unfinished record of each partition. Returns the commit's result and the skipped corrupt ranges.
     pub(crate) fn end(mut self) -> (Result<()>, Vec<Damage>) {
         let handed_over = self.hand_over();
         let committed = handed_over.and(self.commit_done());
@@ -110,9 +112,9 @@ impl<'r, E> Feeder<'r, E> {
         Looked { room, is_idle: state.schedule.is_idle(), has_failed: state.has_failed() }
     }
 
-    /// Hears what the group and the registry want: partitions that are to go are worked on no further than they are.
+    /// Updates the consumer's assignment. Revoked partitions start draining, and lost partitions start no more records.
     fn take_up(&mut self) -> Result<()> {
-        // What failed is met again; what has changed is not.
+        // Handle the changes even after an error. The error would recur, but each change is reported only once.
         let taken_up = self.consumer.take_up();
         for change in std::mem::take(&mut self.consumer.changes) {
             match change {
@@ -132,14 +134,14 @@ impl<'r, E> Feeder<'r, E> {
         taken_up
     }
 
-    /// The tracks of partitions that are no longer this consumer's.
+    /// Removes and returns the tracks of partitions that this consumer no longer reads.
     fn tracks_of<'a>(&mut self, partitions: impl Iterator<Item = &'a TopicPartition>) -> Vec<TrackId> {
         let gone: Vec<_> = partitions.collect();
         let fed = &self.fed;
         self.tracks.extract_if(.., |_, track| gone.contains(&fed[*track].partition.name())).map(|gone| gone.1).collect()
     }
 
-    /// Commits and gives up what is leaving, where all that was begun is done.
+    /// Commits and releases the revoked partitions whose started records have all finished.
     fn hand_over(&mut self) -> Result<()> {
         let (gone, leaving) = std::mem::take(&mut self.leaving).into_iter().partition(|it| self.has_ended(it));
         self.leaving = leaving;
@@ -159,12 +161,12 @@ impl<'r, E> Feeder<'r, E> {
         leaving.tracks.iter().all(|track| state.schedule.has_ended(*track))
     }
 
-    /// Has the consumer count as alive though it does not poll, until the guard is dropped.
+    /// Returns a guard that makes the group treat the consumer as polling until the guard is dropped.
     pub(crate) fn waits(&self) -> Option<Waits> {
         self.consumer.joined.as_ref().map(|joined| joined.member().wait())
     }
 
-    /// Waits for whatever there is to be done. Records are not waited for where there is no room for them.
+    /// Blocks until the dispatcher has something to do. New records wake it only if there is in-flight capacity.
     fn wait(&self, deadline: Deadline, is_known_idle: bool) {
         let Self { consumer, settings, pool, leaving, .. } = self;
         let waits = self.waits();
@@ -188,7 +190,7 @@ impl<'r, E> Feeder<'r, E> {
         drop(waits);
     }
 
-    /// Reads at most so many records and hands them to the workers. Whether there was anything.
+    /// Fetches up to `room` records and passes them to the workers. Returns whether the fetch found anything.
     fn hand_out(&mut self, room: usize) -> Result<bool> {
         let found = self.consumer.fetcher.fetch_at_most(room);
         let found = self.consumer.unless_gone(found)?;
@@ -197,20 +199,21 @@ impl<'r, E> Feeder<'r, E> {
         let touched = fetcher.lent();
         let mut state = self.pool.state();
         for index in 0..fetcher.len() {
-            let (record, topic, partition) = fetcher.record(index).expect("it is one of those that are lent");
+            let (record, topic, partition) = fetcher.record(index).expect("the index is within the last fetch");
             let place = (topic.id(), partition);
             let track = *self.tracks.entry(place).or_insert_with(|| {
-                let touched = touched.iter().find(|done| done.place() == place).expect("a record of it is lent");
+                let touched =
+                    touched.iter().find(|done| done.place() == place).expect("the last fetch read this partition");
                 let partition = Arc::clone(&touched.partition);
                 self.fed.push(Fed { topic: place.0, partition, committed: record.offset() });
                 state.schedule.add_track(record.offset())
             });
-            let held = fetcher.hold(index).expect("it is one of those that are lent");
+            let held = fetcher.hold(index).expect("the index is within the last fetch");
             let work = Work { held, partition: Arc::clone(&self.fed[track].partition) };
             state.schedule.add(track, record.offset(), record.key(), work);
         }
         for Done { topic, partition, offset } in touched {
-            // Where there was no record yet, what was passed over is committed with the first one.
+            // A partition without records has no track yet. Its skipped offsets are committed with its first record.
             if let Some(track) = self.tracks.get(&(topic, partition.name().partition)) {
                 state.schedule.pass_to(*track, offset);
             }
@@ -220,14 +223,14 @@ impl<'r, E> Feeder<'r, E> {
         Ok(found)
     }
 
-    /// Whether there is something to commit, or soon will be.
+    /// Returns whether there are offsets to commit, or records in flight that will need a commit.
     fn has_to_commit(&self) -> bool {
         let state = self.pool.state();
         let is_behind = |track: &TrackId| self.fed[*track].committed < state.schedule.done_to(*track);
         self.consumer.joined.is_some() && (state.schedule.outstanding() > 0 || self.tracks.values().any(is_behind))
     }
 
-    /// Commits what is done of the partitions that stay.
+    /// Commits the finished records of the currently assigned partitions.
     fn commit_done(&mut self) -> Result<()> {
         let tracks: Vec<_> = self.tracks.values().copied().collect();
         self.commit(&tracks)
@@ -253,8 +256,8 @@ impl<'r, E> Feeder<'r, E> {
     }
 }
 
-/// A commit that came too late ends nothing: the partition is another's, which does again what was not committed, and
-/// the next poll tells of it. Anything else is an error.
+/// Ignores the error of a commit that came after the partition was reassigned. The new owner repeats the uncommitted
+/// work, and the next poll reports the loss. Returns any other error.
 fn unless_taken_away(error: Error) -> Result<()> {
     match error {
         Error::Revoked { .. } | Error::Evicted { may_rejoin: true, .. } => Ok(()),

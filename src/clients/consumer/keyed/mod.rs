@@ -1,4 +1,5 @@
-//! Parallel over keys, in order within each: threads work on records while the caller's polls and commits.
+//! Parallel processing with per-key ordering: worker threads process records while the calling thread polls and
+//! commits.
 
 pub(crate) mod schedule;
 pub(crate) mod stop;
@@ -19,12 +20,14 @@ use crate::clients::consumer::keyed::pool::{Ending, Failure, Pool, Reason, worst
 use crate::common::error::{Damage, Error, Result};
 
 impl Consumer {
-    /// Work on the records in `threads` threads: records of one key one after the other in their order, different keys
-    /// at the same time, records without a key at any time.
+    /// Returns a builder that processes this consumer's records on `threads` worker threads.
     ///
-    /// What [`run`](ForEachKey::run) commits is always a prefix of each partition: everything before the first record
-    /// that is not done, however much was done behind it. When the group moves a partition to another member, what was
-    /// begun of it is finished and committed first, so that nothing is done twice for want of a commit.
+    /// Records with the same key in a partition are processed one at a time, in order. Records with different keys run
+    /// in parallel, and records without a key have no ordering.
+    ///
+    /// [`run`](ForEachKey::run) commits each partition only up to its first unfinished record, even if later records
+    /// have finished. Before a revoked partition is released, the work already started on it is finished and committed,
+    /// so the next owner does not repeat it.
     ///
     /// ```
     /// use headwater::{Broker, ForEachKeyError, Record, Start};
@@ -46,10 +49,10 @@ impl Consumer {
     ///     sum.fetch_add(cents, Ordering::Relaxed);
     ///     Ok::<(), std::num::ParseIntError>(())
     /// });
-    /// let Err(ForEachKeyError::Refused { record, error }) = refusal else { panic!("`much` is no number") };
+    /// let Err(ForEachKeyError::Refused { record, error }) = refusal else { panic!("`much` is not a number") };
     /// assert_eq!((record.offset, record.record.value), (3, Some(b"much".to_vec())));
     /// assert_eq!(error.to_string(), "invalid digit found in string");
-    /// assert_eq!(billing.committed(&record.partition), Some(3)); // all before it, nothing behind it
+    /// assert_eq!(billing.committed(&record.partition), Some(3)); // up to the failed record
     /// # Ok(())
     /// # }
     /// ```
@@ -67,9 +70,10 @@ impl Consumer {
     }
 }
 
-/// Parallel work on a consumer's records, to be set up and [run](Self::run); see [`Consumer::for_each_key`].
+/// A builder for parallel processing with per-key ordering. Create it with [`Consumer::for_each_key`] and start it with
+/// [`run`](Self::run).
 #[derive(Debug)]
-#[must_use = "nothing is worked on until `run`"]
+#[must_use = "no records are processed until `run` is called"]
 pub struct ForEachKey<'c> {
     consumer: &'c mut Consumer,
     settings: Settings,
@@ -85,38 +89,44 @@ pub(crate) struct Settings {
 }
 
 impl ForEachKey<'_> {
-    /// How many records may be taken and not be covered by a commit: those that wait, those at work, and those that
-    /// are done behind one that is not. No more is read then. It is also the most that is worked on again after a
-    /// crash, besides what one [`commit_every`](Self::commit_every) lets through. At least 1; default 1000.
+    /// Sets the maximum number of records that have been fetched but cannot be committed yet. Must be at least 1.
+    /// Default: 1000.
+    ///
+    /// This counts queued records, running records, and finished records that follow an unfinished one. Fetching pauses
+    /// at the limit. After a crash, at most this many records are processed again, plus those that finished within one
+    /// [`commit_every`](Self::commit_every) interval.
     pub fn max_in_flight(mut self, records: usize) -> Self {
         self.settings.in_flight_max = records;
         self
     }
 
-    /// How often what is done is committed. Default: 1 s. A commit costs a sync, with the default `commit_acks`, during
-    /// which the threads go on. The end of the work is always committed.
+    /// Sets how often finished records are committed. Default: 1 s.
+    ///
+    /// With the default `commit_acks`, each commit costs an fsync, during which the workers keep running. A run always
+    /// commits once more when it ends.
     #[doc(alias = "auto.commit.interval.ms")]
     pub fn commit_every(mut self, interval: Duration) -> Self {
         self.settings.commit_every = interval;
         self
     }
 
-    /// End when all is done and nothing came for so long; with zero, at the end of what is there. Default: never.
+    /// Ends the run once all records are processed and no new record has arrived for `timeout`. With zero, the run ends
+    /// as soon as it has caught up. By default there is no idle timeout.
     pub fn idle_timeout(mut self, timeout: Duration) -> Self {
         self.settings.idle_timeout = Some(timeout);
         self
     }
 
-    /// End when somebody says so.
+    /// Ends the run when [`StopHandle::stop`] is called on `stop` or one of its clones.
     ///
     /// ```
-    /// use headwater::{Broker, Record, Start, Stop};
+    /// use headwater::{Broker, Record, Start, StopHandle};
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let broker = Broker::in_memory()?;
     /// # let orders = broker.topic("orders").open_or_create()?;
     /// # orders.producer()?.send(Record::new(b"a"))?;
     /// # let mut billing = broker.consumer("billing", Start::Earliest).topics(["orders"]).build()?;
-    /// let stop = Stop::new();
+    /// let stop = StopHandle::new();
     /// let done = billing.for_each_key(4).until(&stop).run(|record| {
     ///     if record.value() == b"a" {
     ///         stop.stop(); // from here, or from any thread
@@ -132,26 +142,28 @@ impl ForEachKey<'_> {
         self
     }
 
-    /// Calls `work` for every record, and returns when it is to end.
+    /// Calls `work` for every record, blocking until the run is stopped with a [`StopHandle`], reaches its idle
+    /// timeout, or fails.
     ///
-    /// It ends at a [`Stop`] or an idle timeout, and otherwise with an error. However it ends, records that are at work
-    /// are waited for, and those before them in their partitions are worked on; what was begun is then done without a
-    /// hole, committed, and the consumer's positions stand behind it. Only after a failed record there may be some
-    /// behind it that were done, and will be lent again.
+    /// However the run ends, it waits for the running records and also processes the earlier records of their
+    /// partitions, so that no gap remains. It then commits and moves the consumer's positions to just after the
+    /// finished records. Only if a record fails can later records of its partition have finished without being
+    /// committed. The position is rewound to the failed record, so the next poll or run delivers them again.
     ///
-    /// The consumer counts as alive for as long as this runs, also while a record takes long. Only a partition that
-    /// is to go to another member waits for its records no longer than the group's
-    /// [`rebalance_timeout`](crate::ConsumerBuilder::rebalance_timeout): then it is taken away, and what was not
-    /// committed of it is done again there.
+    /// The consumer counts as alive for the whole run, however long a record takes. The exception is a revoked
+    /// partition: if its records do not finish within the
+    /// [`rebalance_timeout`](crate::ConsumerBuilder::rebalance_timeout), the group reassigns it anyway, and the new
+    /// owner repeats the uncommitted work.
     ///
-    /// A consumer without a group commits nothing: its positions tell what is done. A crash leaves what was
-    /// committed: everything from there on is lent again, also what was done.
+    /// A consumer without a group commits nothing; its positions show the progress. After a crash, a group resumes at
+    /// its committed offsets, so records that were finished but not committed are processed again.
     ///
     /// # Errors
-    /// [`ForEachKeyError::Refused`] and [`Panicked`](ForEachKeyError::Panicked) with the record for which `work` failed:
-    /// the first, and in its partition the foremost. Everything before it in its partition is done and committed,
-    /// nothing from it on. [`ForEachKeyError::Consumer`] for settings outside their limits, if polling or committing
-    /// failed, and if a thread cannot be started.
+    /// - [`ForEachKeyError::Refused`] or [`Panicked`](ForEachKeyError::Panicked) if `work` returns an error or panics.
+    ///   The error contains the lowest-offset failed record of the partition that failed first. That partition is
+    ///   processed and committed up to, but not including, this record.
+    /// - [`ForEachKeyError::Consumer`] if a setting is invalid, polling or committing fails, or a thread cannot be
+    ///   started.
     pub fn run<E: Send>(
         self,
         work: impl Fn(ConsumerRecord<'_>) -> Result<(), E> + Sync,
@@ -162,7 +174,8 @@ impl ForEachKey<'_> {
         let mut feeder = Feeder::new(consumer, &settings, &pool);
         let mut last_records = None;
         let fed = thread::scope(|scope| {
-            // Also where this thread unwinds: the others would wait for ever, and the scope for them.
+            // Stop the workers even if this thread panics. Otherwise they would wait forever, and the scope would never
+            // end.
             let _ending = Ending::new(&pool);
             pool.start(scope, settings.threads, &work)?;
             let fed = feeder.feed();
@@ -182,7 +195,7 @@ impl ForEachKey<'_> {
 impl Settings {
     fn check(&self) -> Result<()> {
         let refuse =
-            |setting| Err(Error::InvalidConfig { setting, value: "0".into(), limit: "at least 1 is allowed".into() });
+            |setting| Err(Error::InvalidConfig { setting, value: "0".into(), limit: "it must be at least 1".into() });
         match self {
             Self { threads: 0, .. } => refuse("number of threads"),
             Self { in_flight_max: 0, .. } => refuse("max_in_flight"),
@@ -191,35 +204,35 @@ impl Settings {
     }
 }
 
-/// What a [`ForEachKey::run`] that ended well has done.
+/// The result of a successful [`ForEachKey::run`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct KeyedReport {
-    /// How many records were worked on.
+    /// The number of records processed.
     pub records: u64,
-    /// Damage that was passed over; see [`Batch::skipped`](crate::Batch::skipped).
+    /// The corrupt ranges that were skipped; see [`Batch::skipped`](crate::Batch::skipped).
     pub skipped: Vec<Damage>,
 }
 
-/// Why a [`ForEachKey::run`] did not end well.
+/// The error from [`ForEachKey::run`].
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum ForEachKeyError<E> {
-    /// The work on a record returned an error.
+    /// The callback returned an error for a record.
     Refused {
-        /// The record.
+        /// The record that failed.
         record: Box<FailedRecord>,
-        /// What the work returned.
+        /// The error that the callback returned.
         error: E,
     },
-    /// The work on a record panicked.
+    /// The callback panicked while processing a record.
     Panicked {
-        /// The record.
+        /// The record that caused the panic.
         record: Box<FailedRecord>,
-        /// What the panic said, where it said something.
+        /// The panic message, or a placeholder if the payload was not a string.
         message: String,
     },
-    /// Polling or committing failed, a setting is outside its limits, or a thread could not be started.
+    /// Polling or committing failed, a setting is invalid, or a thread could not be started.
     Consumer(Error),
 }
 
@@ -242,8 +255,8 @@ impl<E> From<Error> for ForEachKeyError<E> {
 impl<E: fmt::Display> fmt::Display for ForEachKeyError<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Refused { record, error } => write!(f, "the work on {record}: {error}"),
-            Self::Panicked { record, message } => write!(f, "the work on {record}: it panicked: {message}"),
+            Self::Refused { record, error } => write!(f, "processing {record}: {error}"),
+            Self::Panicked { record, message } => write!(f, "processing {record}: the callback panicked: {message}"),
             Self::Consumer(error) => fmt::Display::fmt(error, f),
         }
     }

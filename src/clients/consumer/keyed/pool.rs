@@ -1,4 +1,4 @@
-//! The threads that work on records, and what they share with the one that feeds them.
+//! The worker threads of `for_each_key`, and the state that they share with the dispatcher.
 
 use std::any::Any;
 use std::fmt;
@@ -16,32 +16,32 @@ use crate::common::types::{Offset, TopicPartition};
 use crate::platform::sync::plain::{Condvar, Mutex, MutexGuard};
 use crate::ring::Notify;
 
-/// What the feeder and the workers share.
+/// The state shared by the dispatcher and the workers.
 pub(crate) struct Pool<E> {
-    /// Guards only itself. Nobody's work is done under it.
+    /// The schedule and the results. User code never runs under this lock.
     state: Mutex<State<E>>,
-    /// Something is ready to be worked on, or nothing will be any more.
+    /// Signalled when a record becomes ready or the run ends.
     for_workers: Condvar,
-    /// There is room, nothing is left to do, a partition can go, or something has failed.
+    /// Signalled when capacity frees up, the workers go idle, a revoked partition has drained, or a record fails.
     for_feeder: Notify,
     in_flight_max: usize,
 }
 
 pub(crate) struct State<E> {
     pub(crate) schedule: Schedule<Work>,
-    /// The feeder waits for room.
+    /// Whether the dispatcher is waiting for in-flight capacity.
     pub(crate) wants_room: bool,
     records_done: u64,
     failures: Vec<Failure<E>>,
 }
 
-/// A record that is held until it is worked on, and where it came from.
+/// A pinned record waiting to be processed, with its partition.
 pub(crate) struct Work {
     pub(crate) held: Held,
     pub(crate) partition: Arc<Partition>,
 }
 
-/// A record that was not worked on.
+/// A record whose callback returned an error or panicked.
 pub(crate) struct Failure<E> {
     track: TrackId,
     pub(crate) record: FailedRecord,
@@ -53,17 +53,18 @@ pub(crate) enum Reason<E> {
     Panicked(String),
 }
 
-/// A record that could not be worked on.
+/// A record for which the callback of [`ForEachKey::run`](crate::ForEachKey::run) failed.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct FailedRecord {
-    /// Its topic and partition.
+    /// The record's topic and partition.
     pub partition: TopicPartition,
-    /// Its offset: where the consumer stands now in that partition, and, if it could be committed, the group.
+    /// The record's offset. This is now the consumer's position in the partition, and also the group's committed offset
+    /// unless the commit failed.
     pub offset: Offset,
-    /// The record itself.
+    /// A copy of the record.
     pub record: OwnedRecord,
-    /// Why what was done could not be committed, if it could not.
+    /// The error from committing the finished records, if that commit failed.
     pub commit_error: Option<Error>,
 }
 
@@ -72,13 +73,13 @@ impl fmt::Display for FailedRecord {
         let Self { partition, offset, commit_error, .. } = self;
         write!(f, "offset {offset} of {partition} failed, ")?;
         match commit_error {
-            None => write!(f, "what lies before it is done"),
-            Some(error) => write!(f, "what lies before it is done but not committed ({error})"),
+            None => write!(f, "all earlier records were processed"),
+            Some(error) => write!(f, "all earlier records were processed but not committed ({error})"),
         }
     }
 }
 
-/// The first failure, or one that lies before it in its partition.
+/// Returns the lowest-offset failure of the partition that failed first.
 pub(crate) fn worst<E>(mut failures: Vec<Failure<E>>) -> Option<Failure<E>> {
     let track = failures.first()?.track;
     failures.retain(|failure| failure.track == track);
@@ -101,14 +102,15 @@ impl Work {
         }
     }
 
-    /// Works on the record. Why it failed, if it did.
+    /// Runs the callback on the record. Returns the reason if it fails.
     fn run<E>(&self, work: &impl Fn(ConsumerRecord<'_>) -> Result<(), E>) -> Option<Reason<E>> {
-        // What the work leaves half done is its owner's: he hears of it, and nothing of ours was in its hands.
+        // Unwind safety: the callback can only leave its own state inconsistent, and the caller is told about the
+        // panic.
         match catch_unwind(AssertUnwindSafe(|| work(self.record()))) {
             Ok(done) => done.err().map(Reason::Refused),
             Err(panic) => {
                 let message = words_of(&*panic).to_owned();
-                // Its destructor is a stranger's and might panic in turn.
+                // Leak the payload: its destructor is user code and could panic too.
                 std::mem::forget(panic);
                 Some(Reason::Panicked(message))
             }
@@ -118,7 +120,7 @@ impl Work {
 
 fn words_of(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("without a word")
+    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no panic message")
 }
 
 impl<E> Pool<E> {
@@ -131,22 +133,22 @@ impl<E> Pool<E> {
         self.state.lock()
     }
 
-    /// Tells the workers that something is ready.
+    /// Wakes all workers.
     pub(crate) fn tell_workers(&self) {
         self.for_workers.notify_all();
     }
 
-    /// News for the feeder.
+    /// Returns the notifier that wakes the dispatcher.
     pub(crate) fn news(&self) -> &Notify {
         &self.for_feeder
     }
 
-    /// How many more records may be read; see [`State::room`].
+    /// Returns how many more records may be fetched; see [`State::room`].
     pub(crate) fn room(&self, state: &State<E>) -> usize {
         state.room(self.in_flight_max)
     }
 
-    /// Works on what is ready until nothing will be any more.
+    /// Runs a worker: processes ready records until the run ends.
     fn work(&self, work: &impl Fn(ConsumerRecord<'_>) -> Result<(), E>) {
         let mut state = self.state.lock();
         loop {
@@ -162,7 +164,8 @@ impl<E> Pool<E> {
             let failure = job.payload.run(work).map(|reason| (job.payload.failed(), reason));
             drop(job.payload); // may unmap a segment
             state = self.state.lock();
-            // The next of its lane takes its place, and this thread goes on with that or another: nobody need be told.
+            // Finishing makes at most one more record ready, and this thread takes the next one itself, so no other
+            // worker needs waking.
             match failure {
                 None => {
                     state.records_done += 1;
@@ -181,7 +184,7 @@ impl<E> Pool<E> {
         }
     }
 
-    /// How many records were worked on, and which of them failed.
+    /// Returns the number of successfully processed records, and the failures.
     pub(crate) fn into_outcome(self) -> (u64, Vec<Failure<E>>) {
         let state = self.state.into_inner();
         (state.records_done, state.failures)
@@ -189,7 +192,7 @@ impl<E> Pool<E> {
 }
 
 impl<E: Send> Pool<E> {
-    /// Starts the threads.
+    /// Starts the worker threads.
     pub(crate) fn start<'scope>(
         &'scope self,
         scope: &'scope Scope<'scope, '_>,
@@ -205,8 +208,8 @@ impl<E: Send> Pool<E> {
 }
 
 impl<E> State<E> {
-    /// How many more records may be read. None for a few: reading some by some would cost more than it brings,
-    /// unless nobody has anything to do.
+    /// Returns how many more records may be fetched. Returns 0 while less than a quarter of the capacity is free and
+    /// records are still ready, because tiny fetches are inefficient.
     fn room(&self, in_flight_max: usize) -> usize {
         let room = in_flight_max.saturating_sub(self.schedule.outstanding());
         if room >= in_flight_max.div_ceil(4) || !self.schedule.is_ready() { room } else { 0 }
@@ -216,7 +219,7 @@ impl<E> State<E> {
         !self.failures.is_empty()
     }
 
-    /// Whether the feeder is to be woken, now that this one is done.
+    /// Returns whether the dispatcher must be woken now that the job `done` has ended.
     fn is_news(&self, done: Ticket, in_flight_max: usize) -> bool {
         self.has_failed()
             || self.schedule.is_idle()
@@ -225,7 +228,7 @@ impl<E> State<E> {
     }
 }
 
-/// Ends the workers when it is dropped, whatever becomes of the feeder.
+/// A guard that stops the workers when dropped, even if the dispatcher panics.
 pub(crate) struct Ending<'p, E>(&'p Pool<E>);
 
 impl<'p, E> Ending<'p, E> {

@@ -1,11 +1,13 @@
-//! Which of the records in flight may be worked on next, and how far each partition is done. No threads, no waiting.
+//! The scheduler of `for_each_key`: decides which record runs next and how far each partition can be committed. It has
+//! no threads and never blocks.
 //!
-//! Records of one key stand in one *lane*, and only the first of a lane is ready or at work: so they are done in their
-//! order. Records without a key have no lane. A partition is done up to its first record that is not, whatever was
-//! done behind it: that is what may be committed.
+//! Records with the same key form a FIFO *lane*. Only the head of a lane is ready or running, which preserves per-key
+//! order. Records without a key have no lane. Each partition has a *track*, which can be committed up to its first
+//! unfinished record, even if later records have finished.
 //!
-//! When the work is to end, or a partition is to go to another member, it gets a *bound*, behind the last record that
-//! was begun, or at one that failed: what lies below is finished, so that no hole is left, and the rest is dropped.
+//! When the run ends or a partition is revoked, its track gets a *bound*: the offset after the last started record, or
+//! the offset of a failed record. Records below the bound are still processed, so that no gap remains. The rest are
+//! dropped.
 
 use std::collections::hash_map::{Entry, RandomState};
 use std::collections::{HashMap, VecDeque};
@@ -13,34 +15,34 @@ use std::hash::BuildHasher;
 
 use crate::common::types::Offset;
 
-/// A place among the partitions of a [`Schedule`].
+/// The index of a partition's track in a [`Schedule`].
 pub(crate) type TrackId = usize;
 
-/// Records in flight.
+/// The records in flight, with their per-key ordering and per-partition progress.
 #[derive(Debug)]
 pub(crate) struct Schedule<J> {
     tracks: Vec<Track>,
     ready: VecDeque<Job<J>>,
-    /// What waits behind the record of its lane that is ready or at work.
+    /// For each active lane, the records queued after the one that is ready or running.
     lanes: HashMap<LaneId, VecDeque<Job<J>>>,
     hasher: RandomState,
-    /// Records that were added and that no commit can cover yet.
+    /// The number of added records that cannot be committed yet.
     outstanding: usize,
     at_work: usize,
     is_ending: bool,
 }
 
-/// The hash of a partition and a key. Two keys that share one are done one after the other, which harms nobody.
+/// The hash of a partition and a key. A collision only makes two keys run sequentially, which is harmless.
 type LaneId = u64;
 
-/// A record to be worked on.
+/// A record to process.
 #[derive(Debug)]
 pub(crate) struct Job<J> {
     pub(crate) ticket: Ticket,
     pub(crate) payload: J,
 }
 
-/// What a finished job is known by.
+/// The identity of a job, used to report that it finished or failed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ticket {
     pub(crate) track: TrackId,
@@ -48,18 +50,18 @@ pub(crate) struct Ticket {
     lane: Option<LaneId>,
 }
 
-/// One partition.
+/// The progress of one partition.
 #[derive(Debug)]
 struct Track {
-    /// In order; the first is not done.
+    /// The records that cannot be committed yet, in offset order. The first one is unfinished.
     outstanding: VecDeque<Outstanding>,
-    /// The offset behind all that was added.
+    /// The offset after the last added or skipped record.
     through: Offset,
-    /// The offset behind all that was begun.
+    /// The offset after the highest started record.
     begun: Offset,
-    /// Nothing at or behind it is begun any more; the largest number for a partition that goes on.
+    /// Records at or after this offset are never started. `Offset::MAX` while the partition is not ending.
     bound: Offset,
-    /// Records that wait, are ready, or are at work.
+    /// The number of records that are queued, ready or running.
     pending: usize,
 }
 
@@ -82,18 +84,18 @@ impl<J> Schedule<J> {
         }
     }
 
-    /// Adds a partition of which everything before `offset` is done.
+    /// Adds a track for a partition whose records before `offset` are already processed.
     pub(crate) fn add_track(&mut self, offset: Offset) -> TrackId {
         let outstanding = VecDeque::new();
         self.tracks.push(Track { outstanding, through: offset, begun: offset, bound: Offset::MAX, pending: 0 });
         self.tracks.len() - 1
     }
 
-    /// Adds a record. Those of one partition come in their order.
+    /// Adds a record. The records of one partition must be added in offset order.
     pub(crate) fn add(&mut self, track: TrackId, offset: Offset, key: Option<&[u8]>, payload: J) {
         let lane = key.map(|key| self.hasher.hash_one((track, key)));
         let at = &mut self.tracks[track];
-        assert!(at.through <= offset, "offset {offset} was added behind {}", at.through);
+        assert!(at.through <= offset, "offset {offset} was added out of order; expected at least {}", at.through);
         at.through = offset + 1;
         at.pending += 1;
         at.outstanding.push_back(Outstanding { offset, is_done: false });
@@ -109,13 +111,13 @@ impl<J> Schedule<J> {
         }
     }
 
-    /// Nothing that is not added lies before `position`: a partition may go on behind its last record.
+    /// Advances a track to `position`, past offsets that hold no record to process, so that they can be committed.
     pub(crate) fn pass_to(&mut self, track: TrackId, position: Offset) {
         let through = &mut self.tracks[track].through;
         *through = position.max(*through);
     }
 
-    /// The next record to be worked on.
+    /// Starts and returns the next ready job, if any.
     pub(crate) fn begin(&mut self) -> Option<Job<J>> {
         let job = self.ready.pop_front()?;
         let Ticket { track, offset, .. } = job.ticket;
@@ -125,7 +127,7 @@ impl<J> Schedule<J> {
         Some(job)
     }
 
-    /// A record that was begun is done.
+    /// Marks a started record as finished.
     pub(crate) fn finish(&mut self, ticket: Ticket) {
         let track = &mut self.tracks[ticket.track];
         self.outstanding -= track.finish(ticket.offset);
@@ -134,7 +136,7 @@ impl<J> Schedule<J> {
         ticket.lane.into_iter().for_each(|lane| self.go_on(lane));
     }
 
-    /// A record that was begun is not done and will not be: nothing from it on is, in its partition.
+    /// Marks a started record as failed and ends the run. No later record of its partition is started.
     pub(crate) fn fail(&mut self, ticket: Ticket) {
         let track = &mut self.tracks[ticket.track];
         track.bound = ticket.offset.min(track.bound);
@@ -144,7 +146,8 @@ impl<J> Schedule<J> {
         ticket.lane.into_iter().for_each(|lane| self.go_on(lane));
     }
 
-    /// Has the work end: what was begun is finished, and what lies before it, so that no hole is left.
+    /// Ends the run. Started records and the earlier records of their partitions still finish, so that no gap remains.
+    /// All other records are dropped.
     pub(crate) fn end(&mut self) {
         if !self.is_ending {
             self.is_ending = true;
@@ -153,30 +156,31 @@ impl<J> Schedule<J> {
         self.prune();
     }
 
-    /// Has the work on one partition end in the same way.
+    /// Ends one partition's track. Started records and earlier ones still finish, and the rest are dropped.
     pub(crate) fn end_track(&mut self, track: TrackId) {
         self.tracks[track].end();
         self.prune();
     }
 
-    /// Has nothing more of a partition be begun: it is another's.
+    /// Drops all unstarted records of a partition that now belongs to another member.
     pub(crate) fn give_up(&mut self, track: TrackId) {
         self.tracks[track].bound = 0;
         self.prune();
     }
 
-    /// Whether the work on a partition was to end and has.
+    /// Returns whether a track has been ended and has no pending records left.
     pub(crate) fn has_ended(&self, track: TrackId) -> bool {
         let track = &self.tracks[track];
         track.bound < Offset::MAX && track.pending == 0
     }
 
-    /// Counts the records of a partition no more whose work [has ended](Self::has_ended): nothing will commit them.
+    /// Stops counting the records of a track that [has ended](Self::has_ended) as outstanding. They will never be
+    /// committed.
     pub(crate) fn forget(&mut self, track: TrackId) {
         self.outstanding -= std::mem::take(&mut self.tracks[track].outstanding).len();
     }
 
-    /// Drops what lies at or behind its partition's bound.
+    /// Drops the unstarted records at or after their partition's bound.
     fn prune(&mut self) {
         let Self { tracks, ready, lanes, .. } = self;
         let mut is_kept = |ticket: Ticket| {
@@ -195,7 +199,7 @@ impl<J> Schedule<J> {
         dropped.into_iter().for_each(|lane| self.go_on(lane));
     }
 
-    /// The first of a lane is gone: the next one is ready.
+    /// Makes the next record of a lane ready after its head has ended, or removes the lane if it is empty.
     fn go_on(&mut self, lane: LaneId) {
         match self.lanes.get_mut(&lane).and_then(VecDeque::pop_front) {
             Some(next) => self.ready.push_back(next),
@@ -207,22 +211,23 @@ impl<J> Schedule<J> {
         self.is_ending
     }
 
-    /// Records that were added and that no commit can cover yet.
+    /// Returns the number of added records that cannot be committed yet.
     pub(crate) fn outstanding(&self) -> usize {
         self.outstanding
     }
 
-    /// Whether some record waits for somebody to work on it.
+    /// Returns whether a record is waiting for a worker.
     pub(crate) fn is_ready(&self) -> bool {
         !self.ready.is_empty()
     }
 
-    /// Whether nothing is being worked on or ready for it; then nothing waits either.
+    /// Returns whether no record is running or ready. The lanes are then empty too.
     pub(crate) fn is_idle(&self) -> bool {
         self.at_work == 0 && self.ready.is_empty()
     }
 
-    /// Everything before this offset is done: the first that is not, or what follows the last.
+    /// Returns the offset that can be committed: that of the first unfinished record, or the end of the track if all
+    /// have finished.
     pub(crate) fn done_to(&self, track: TrackId) -> Offset {
         let track = &self.tracks[track];
         match track.outstanding.front() {
@@ -233,16 +238,19 @@ impl<J> Schedule<J> {
 }
 
 impl Track {
-    /// Nothing more is begun but what lies before something that was.
+    /// Sets the bound, so that only records before an already started record can still start.
     fn end(&mut self) {
         self.bound = self.bound.min(self.begun);
     }
 
-    /// Notes that a record is done. How many more records a commit can cover by that.
+    /// Marks a record as finished. Returns how many records became committable.
     fn finish(&mut self, offset: Offset) -> usize {
         let at = self.outstanding.partition_point(|record| record.offset < offset);
         let record = &mut self.outstanding[at];
-        assert!(record.offset == offset && !record.is_done, "offset {offset} is not at work, but {record:?}");
+        assert!(
+            record.offset == offset && !record.is_done,
+            "offset {offset} finished but is not running; found {record:?}"
+        );
         record.is_done = true;
         let done = self.outstanding.iter().take_while(|record| record.is_done).count();
         self.outstanding.drain(..done);
@@ -260,7 +268,8 @@ mod tests {
 
     const KEYS: [Option<&[u8]>; 3] = [Some(b"a"), Some(b"b"), None];
 
-    /// One partition with `a0 b1 -2 a3 b4 -5 …`.
+    /// Builds a schedule for one partition whose records cycle through key `a`, key `b` and no key:
+    /// `a0 b1 -2 a3 b4 -5 …`.
     fn schedule(records: u64) -> Schedule<()> {
         let mut schedule = Schedule::new();
         assert_eq!(schedule.add_track(0), 0);
@@ -277,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_of_each_key_and_all_without_one_are_ready() {
+    fn first_record_per_key_and_unkeyed_records_are_ready() {
         let mut schedule = schedule(9);
         let begun = begin_all(&mut schedule);
         assert_eq!(offsets(&begun), [0, 1, 2, 5, 8]);
@@ -286,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn one_key_in_two_partitions_is_two_keys() {
+    fn same_key_in_two_partitions_runs_in_parallel() {
         let mut schedule = Schedule::new();
         let tracks = [schedule.add_track(7), schedule.add_track(0)];
         tracks.iter().for_each(|track| schedule.add(*track, 7, Some(b"a"), ()));
@@ -294,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_is_done_up_to_the_first_record_that_is_not() {
+    fn committable_offset_stops_at_first_unfinished_record() {
         let mut schedule = schedule(3);
         let begun = begin_all(&mut schedule);
         schedule.pass_to(0, 5);
@@ -306,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_finishes_what_lies_before_what_was_begun_and_drops_the_rest() {
+    fn end_finishes_records_before_started_ones_and_drops_rest() {
         let mut schedule = schedule(9);
         let begun: Vec<_> = (0..4).filter_map(|_| schedule.begin()).map(|job| job.ticket).collect();
         assert_eq!(offsets(&begun), [0, 1, 2, 5]);
@@ -322,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_stops_its_partition_before_it_and_the_lowest_counts() {
+    fn lowest_failed_offset_limits_the_committable_offset() {
         let mut schedule = schedule(9);
         let begun = begin_all(&mut schedule);
         schedule.fail(begun[3]); // -5
@@ -333,7 +342,7 @@ mod tests {
         assert_eq!((schedule.is_idle(), schedule.done_to(0)), (true, 1));
     }
 
-    /// What is done with the records in flight. Numbers choose among those that are at work.
+    /// One operation on the schedule. The number in `Finish` and `Fail` selects one of the running jobs.
     #[derive(Clone, Debug)]
     enum Step {
         Add { track: usize, key: u8, gap: u64 },
@@ -357,7 +366,7 @@ mod tests {
         proptest::collection::vec(step, 1..80)
     }
 
-    /// A plain account of the same.
+    /// A simple reference model of the schedule.
     #[derive(Default)]
     struct Model {
         added: Vec<(TrackId, Offset, Option<u8>)>,
@@ -365,7 +374,7 @@ mod tests {
         done: BTreeSet<(TrackId, Offset)>,
         failed: BTreeSet<(TrackId, Offset)>,
         next: [Offset; 2],
-        /// Behind what was begun when the work on a partition was to end.
+        /// For each ended track, the offset after the highest record started before it ended.
         ends: [Option<Offset>; 2],
     }
 
@@ -374,14 +383,17 @@ mod tests {
             let key = self.added.iter().find(|added| (added.0, added.1) == (track, offset)).expect("it was added").2;
             let before = self.added.iter().filter(|added| added.0 == track && added.1 < offset && added.2 == key);
             for before in before.filter(|_| key.is_some()) {
-                assert!(self.done.contains(&(track, before.1)), "{before:?} is not done before {offset}");
+                assert!(
+                    self.done.contains(&(track, before.1)),
+                    "{offset} started before {before:?} of the same key finished"
+                );
             }
             if let Some(end) = self.ends[track] {
-                assert!(offset < end, "{offset} was begun after the end, and behind all that was begun");
+                assert!(offset < end, "{offset} started past the bound of an ended track");
             }
             let has_failed = self.failed.iter().any(|failed| failed.0 == track && failed.1 <= offset);
-            assert!(!has_failed, "{offset} was begun behind one that failed");
-            assert!(self.begun.insert((track, offset)), "{offset} was begun twice");
+            assert!(!has_failed, "{offset} started after an earlier record failed");
+            assert!(self.begun.insert((track, offset)), "{offset} was started twice");
         }
 
         fn end(&mut self) {
@@ -407,7 +419,7 @@ mod tests {
         let mut at_work = Vec::new();
         for step in steps {
             match step {
-                // Nothing is added once the end has begun.
+                // Records are never added to a track that has ended.
                 Step::Add { track, key, gap } if model.ends[track].is_none() => {
                     let (offset, key) = (model.next[track] + gap, (key > 0).then_some(key));
                     schedule.add(track, offset, key.as_ref().map(std::slice::from_ref), ());
@@ -441,7 +453,7 @@ mod tests {
             }
             [0, 1].into_iter().for_each(|track| assert_eq!(schedule.done_to(track), model.done_to(track)));
         }
-        // However it got here, it comes to an end, and without a hole before what was begun or has failed.
+        // From any state, the schedule must drain without leaving a gap before a started or failed record.
         model.end();
         schedule.end();
         while let Some(ticket) = at_work.pop().or_else(|| {
@@ -458,7 +470,7 @@ mod tests {
             assert_eq!((schedule.done_to(track), schedule.has_ended(track)), (end, true));
             let beyond = model.done.iter().filter(|done| done.0 == track && done.1 >= end).count();
             let has_failed = model.failed.iter().any(|failed| failed.0 == track);
-            assert!(beyond == 0 || has_failed, "{beyond} are done behind {end}, and none has failed");
+            assert!(beyond == 0 || has_failed, "{beyond} records finished past {end} although none failed");
             schedule.forget(track);
         }
         assert_eq!(schedule.outstanding(), 0);
@@ -468,7 +480,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(512))]
 
         #[test]
-        fn any_course_of_the_work_keeps_the_order_in_keys_and_ends_without_a_hole(steps in steps()) {
+        fn random_steps_keep_key_order_and_end_without_gaps(steps in steps()) {
             follow(steps);
         }
     }

@@ -1,11 +1,11 @@
-//! A flag that ends a run, and wakes it.
+//! A stop signal for `for_each_key` runs.
 
 use std::sync::Arc;
 
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::ring::Notify;
 
-/// Ends a [`ForEachKey::run`](crate::ForEachKey::run), from any thread. Clones are the same.
+/// A handle that stops a [`ForEachKey::run`](crate::ForEachKey::run) from any thread. Clones share the same signal.
 #[derive(Clone, Debug)]
 pub struct Stop(Arc<Stopping>);
 
@@ -16,24 +16,24 @@ struct Stopping {
 }
 
 impl Stop {
-    /// One that was not used yet.
+    /// Creates a handle that has not been stopped.
     pub fn new() -> Self {
         Self(Arc::new(Stopping { is_stopped: AtomicBool::new(false), news: Notify::new() }))
     }
 
-    /// Has all runs end that were given this one, and those that will be.
+    /// Stops every run that uses this handle, including runs that start later. Does not wait for them to end.
     pub fn stop(&self) {
         // Release: pairs with the Acquire in `is_stopped`.
         self.0.is_stopped.store(true, Ordering::Release);
         self.0.news.notify_all();
     }
 
-    /// News when it is used.
+    /// Returns the notifier that `stop` signals.
     pub(crate) fn news(&self) -> &Notify {
         &self.0.news
     }
 
-    /// Whether it was used.
+    /// Returns `true` if [`stop`](Self::stop) has been called on this handle or a clone.
     pub fn is_stopped(&self) -> bool {
         // Acquire: pairs with the Release in `stop`.
         self.0.is_stopped.load(Ordering::Acquire)
