@@ -466,8 +466,8 @@ impl Flush {
         self.journal.lock().checkpoint.has_producers = true;
     }
 
-    /// Keeps the log from being marked as clean until the segment at `base` is durably sealed. Otherwise the next session
-    /// would append over the old frames in it.
+    /// Keeps the log from being marked as clean until the segment at `base` is durably sealed. Otherwise the next open
+    /// would append over the old frames in that segment.
     pub(crate) fn note_frozen(&self, base: Offset) {
         self.journal.lock().frozen = Some(base);
     }

@@ -107,8 +107,8 @@ impl Log {
         count
     }
 
-    /// Returns the time from which the oldest segment ages, if it may be deleted: it must be sealed and durable. One that
-    /// cannot be read is taken for the oldest of all.
+    /// Returns the time from which the oldest segment's age is measured, if that segment is sealed and fsynced. An
+    /// unreadable segment counts as infinitely old.
     pub(crate) fn oldest_sealed(&self, now: Timestamp) -> Option<Timestamp> {
         let oldest = self.segments.open(self, self.first_to_go()?.base);
         Some(oldest.map_or(Timestamp(i64::MIN), |oldest| self.retention_time(&oldest, now)))

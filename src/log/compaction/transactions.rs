@@ -27,8 +27,8 @@ pub(super) struct TransactionScan {
 }
 
 impl TransactionScan {
-    /// Reads on until the outcome of every transaction with records in `dirty` is known, or to the durable end of the log.
-    /// Returns the first offset in `dirty` whose outcome is not known, or else the end of `dirty`.
+    /// Scans until the outcome of every transaction with records in `dirty` is known, or until the log's last durable
+    /// record. Returns the first offset in `dirty` whose outcome is unknown, or else the end of `dirty`.
     ///
     /// # Errors
     /// [`Error::Io`]; [`Error::Closed`] if the compaction was stopped.

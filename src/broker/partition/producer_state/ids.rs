@@ -25,7 +25,8 @@ use crate::platform::sync::plain::Mutex;
 
 /// The name of the producer ID file (F-19) in the broker's data directory.
 pub(crate) const PRODUCERS: &str = "producers";
-/// The prefix of an empty file whose name ends in the `next` of a durable `producers`. It exposes a lost or outdated one.
+/// The name prefix of an empty marker file. The name ends in the persisted table's `next`, which reveals a lost or
+/// outdated `producers` file.
 pub(crate) const NEXT_ID_MARKER: &str = "next-producer-id-";
 const PRODUCERS_NEW: &str = "producers.new";
 const FIRST_LINE: &str = "headwater producers "; // F-19: followed by the version
