@@ -58,11 +58,11 @@ pub(crate) struct Receipt {
 /// The batch that is being filled.
 struct Open {
     builder: BatchBuilder,
-    /// For the tickets of the records in it; `None` while there are none.
+    /// The completion shared by the `SendFuture`s of this batch. `None` while the batch is empty.
     completion: Option<Arc<Completion>>,
-    /// When it is sent without being asked for.
+    /// The time at which the linger expires and the batch is submitted.
     due: Option<Deadline>,
-    /// Whether the linger thread will come by.
+    /// Whether a callback from the linger timer is pending.
     is_scheduled: bool,
     /// Whether records were submitted, so that the partition's waiters must be notified after unlocking.
     has_news: bool,
