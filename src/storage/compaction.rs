@@ -1,17 +1,19 @@
-//! Writing segments anew with the last record of each key: which records stay, and the file that they go to.
+//! Log compaction at the batch level: decides which records to keep and writes them to a new segment file.
 //!
-//! A batch that loses nothing is copied byte for byte. One that loses records keeps its header: base offset, last
-//! offset delta, producer, sequence and codec; only length, count, latest timestamp and checksum are new. A record
-//! stays as it was written, at its offset, or is removed whole. A tombstone is kept until its *date*, which the first
-//! compaction that meets it gives to its batch, as Kafka does (KIP-534): bit 6 of the attributes says that the base
-//! timestamp is that date, and the records' deltas are counted from there.
+//! A batch that needs no change is copied byte for byte. A batch that loses records keeps its base offset, last offset
+//! delta, producer, sequence and codec; only its length, count, maximum timestamp and checksum change. A record either
+//! keeps its content and offset or is removed entirely.
+//!
+//! A tombstone is kept until its *delete horizon*, a time that the first compaction to see the tombstone assigns to its
+//! batch, as in Kafka (KIP-534). Attribute bit 6 then indicates that the base timestamp holds the delete horizon, and
+//! the records' timestamp deltas are relative to it.
 //!
 //! The records of an aborted transaction are removed. A transaction marker stays while any record of its transaction
-//! does; then it gets a date, like a tombstone.
+//! does; then it gets a delete horizon, like a tombstone.
 //!
-//! Two kinds of batch stay as an empty header when they lose all records: the last batch of each producer id, by which
-//! duplicates are detected, and the last batch of the compacted range, which takes a Kafka client to the end of that
-//! range. F-22 has the bytes.
+//! Two kinds of batch remain as an empty header when they lose all records: the last batch of each producer ID, which
+//! is needed to detect duplicates, and the last batch of the compacted range, which lets a Kafka client advance to the
+//! end of that range. F-22 specifies the format.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -38,14 +40,15 @@ use crate::storage::offset_map::{Hash, OffsetMap};
 use crate::storage::segment::header::{Compacted, Header, NEVER};
 use crate::storage::segment::{FIRST_FRAME, Segment, Span, index_frame};
 
-/// The base timestamp is the date from which on the batch's tombstones, or the marker that it holds, may go.
+/// Attribute bit: the base timestamp is the delete horizon, from which the batch's tombstones or transaction marker may
+/// be removed.
 const DATED_BIT: i16 = 1 << 6;
 
-/// Why a batch is not looked into, nor what else is in its segment.
+/// Error for a batch that compaction cannot evaluate. The segment that contains the batch is left uncompacted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Unreadable;
 
-/// The bytes of a batch with its records uncompressed, if they can be judged.
+/// Returns the bytes of a batch with its records decompressed, or [`Unreadable`] if decompression fails.
 pub(crate) fn judgeable<'a>(batch: &BatchView<'a>) -> Result<Cow<'a, [u8]>, Unreadable> {
     if batch.header().compression() == Compression::None {
         return Ok(Cow::Borrowed(batch.bytes()));
@@ -56,7 +59,7 @@ pub(crate) fn judgeable<'a>(batch: &BatchView<'a>) -> Result<Cow<'a, [u8]>, Unre
 /// The transactions that have ended without being known to have committed.
 #[derive(Debug, Default)]
 pub(crate) struct Uncommitted {
-    /// By producer id and first offset: the offset at which the transaction ends, and how.
+    /// Maps a producer ID and a transaction's first offset to the transaction's end offset and outcome.
     ends: BTreeMap<(i64, Offset), (Offset, Ending)>,
 }
 
@@ -64,7 +67,7 @@ pub(crate) struct Uncommitted {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Ending {
     Aborted,
-    /// Its marker may lie in a corrupt part of the log.
+    /// The outcome is unknown, because the marker may be in a corrupt part of the log.
     Unknown,
 }
 
@@ -95,63 +98,65 @@ impl Uncommitted {
     }
 }
 
-/// Who knows which records stay.
+/// Decides which records compaction keeps.
 #[derive(Clone, Copy)]
 pub(crate) struct Judge<'a> {
-    /// The last offset of each key, in a part of the log that ends at `known_to`.
+    /// The latest offset of each key in a part of the log that ends at `known_to`.
     pub(crate) last: &'a OffsetMap,
-    /// Records from here on are kept unseen.
+    /// The end of the range that the key map covers. Records at or after this offset are always kept.
     pub(crate) known_to: Offset,
-    /// The last batch of each producer id, by base offset.
+    /// The base offset of each producer ID's last batch.
     pub(crate) producers: &'a HashMap<i64, Offset>,
     /// Every other transaction with records before `known_to` has committed.
     pub(crate) uncommitted: &'a Uncommitted,
     pub(crate) now: Timestamp,
-    /// The date that tombstones and markers without one get; `None` where something before them could not be compacted,
-    /// so that an older record of their key or transaction may still be there.
+    /// The delete horizon to assign to tombstones and markers that have none. `None` if an earlier segment could not be
+    /// compacted, because an older record of the same key or transaction may then still exist.
     pub(crate) date: Option<Timestamp>,
 }
 
-/// What becomes of a batch.
+/// The result of filtering one batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Verdict {
-    /// It stays as it is.
+    /// The batch is kept unchanged.
     Same,
-    /// It was written anew.
+    /// The batch was rewritten.
     Changed {
-        /// Records that went.
+        /// The number of records removed.
         removed: u32,
     },
-    /// It goes, with its records.
+    /// The batch is removed entirely.
     Gone {
-        /// Records that went.
+        /// The number of records removed.
         removed: u32,
     },
 }
 
-/// What judging a batch needs, and leaves behind; used again for the next.
+/// Buffers and state for filtering, carried from one batch to the next.
 #[derive(Default)]
 pub(crate) struct Scratch {
-    /// The batch as it was written anew.
+    /// The rewritten batch.
     pub(crate) out: Vec<u8>,
-    /// The producer ids with transactional records that stay and whose marker is still to come.
+    /// The producer IDs that have retained transactional records whose marker has not been reached yet.
     pub(crate) awaiting_marker: HashSet<i64>,
-    /// Of the records' keys, in their order.
+    /// The hash of each record's key, in record order.
     hashes: Vec<Option<Hash>>,
 }
 
 impl Scratch {
-    /// Continues behind batches that have left these producers [awaiting their marker](Self::awaiting_marker).
+    /// Creates the state for resuming at a point where these producers are [awaiting their
+    /// marker](Self::awaiting_marker).
     pub(crate) fn after(awaiting_marker: &HashSet<i64>) -> Self {
         Self { awaiting_marker: awaiting_marker.clone(), ..Self::default() }
     }
 }
 
 impl Judge<'_> {
-    /// Judges a batch, and writes it into `scratch` where it changes. Batches must come in the order of the log.
+    /// Filters a batch. If the batch changes, writes the new version to `scratch.out`. Batches must be passed in log
+    /// order.
     ///
     /// # Errors
-    /// [`Unreadable`]; what is in `scratch` then means nothing.
+    /// [`Unreadable`]. The content of `scratch` is then unspecified.
     pub(crate) fn judge(&self, batch: &BatchView<'_>, scratch: &mut Scratch) -> Result<Verdict, Unreadable> {
         let header = batch.header();
         scratch.out.clear();
@@ -199,7 +204,7 @@ impl Judge<'_> {
         let mut hashes = hashes.iter();
         let mut kept = Kept { count: 0, latest: Timestamp(i64::MIN), has_undated: false };
         let mut records = batch.records();
-        // What stays and was not copied yet.
+        // The start of the run of retained records that have not been copied yet.
         let mut run = records.rest();
         loop {
             let before = records.rest();
@@ -274,7 +279,7 @@ impl Judge<'_> {
         if offset >= self.known_to {
             return true;
         }
-        // Without a key it has no successor: it is from before the topic was compacted.
+        // A record without a key was written before compaction was enabled and can never be superseded.
         let Some(key) = key else { return true };
         match self.last.last(key) {
             Some(last) if last > offset => return false,
@@ -292,7 +297,7 @@ impl Judge<'_> {
     }
 }
 
-/// From when on the tombstones of a batch, or the marker that it holds, may go, if that was decided.
+/// Returns the batch's delete horizon, if it has one: the time from which its tombstones or marker may be removed.
 fn date_of(header: &BatchHeader) -> Option<Timestamp> {
     (header.attributes & DATED_BIT != 0).then_some(header.base_timestamp)
 }
@@ -301,17 +306,17 @@ fn is_tombstone(record: &RecordView<'_>) -> bool {
     record.key.is_some() && record.value.is_none()
 }
 
-/// Returns whether a batch has a tombstone. One that this build cannot read may have.
+/// Returns whether a batch contains a tombstone. Assumes that it does if the batch cannot be decompressed.
 fn has_tombstone(batch: &BatchView<'_>) -> bool {
     let Ok(bytes) = judgeable(batch) else { return true };
     BatchView::parse(&bytes).is_ok_and(|batch| batch.records().flatten().any(|record| is_tombstone(&record)))
 }
 
-/// What stays of a batch.
+/// Statistics of the records retained from one batch.
 struct Kept {
     count: u32,
     latest: Timestamp,
-    /// A tombstone among it has no date.
+    /// Whether a retained tombstone still needs a delete horizon.
     has_undated: bool,
 }
 
@@ -322,10 +327,10 @@ impl Kept {
         self.has_undated |= is_tombstone(record) && is_known && date_of(header).is_none();
     }
 
-    /// Makes the header right again.
+    /// Updates the record count, maximum timestamp, length and checksum in the header of the rewritten batch.
     fn seal(&self, header: &BatchHeader, out: &mut [u8]) {
         put_field(out, RECORDS_COUNT_AT, self.count.to_be_bytes());
-        // All records of the other kind have it for their own.
+        // With `LogAppendTime`, the maximum timestamp is the timestamp of every record, so it must not change.
         if header.timestamp_type() == TimestampType::CreateTime {
             put_field(out, MAX_TIMESTAMP_AT, self.latest.0.to_be_bytes());
         }
@@ -333,7 +338,8 @@ impl Kept {
     }
 }
 
-/// Gives a batch its date: the base from which its records count their timestamps. Those stay what they were.
+/// Stores the delete horizon as the batch's base timestamp, and adjusts the deltas so that record timestamps do not
+/// change.
 fn redate(batch: &mut Vec<u8>, base: Timestamp, date: Timestamp) -> Result<(), Unreadable> {
     let mut out = Vec::with_capacity(batch.len() + batch.len() / 4);
     out.extend_from_slice(&batch[..HEADER_LEN]);
@@ -342,7 +348,7 @@ fn redate(batch: &mut Vec<u8>, base: Timestamp, date: Timestamp) -> Result<(), U
         let mut body = reader.i32().and_then(|length| reader.take(length)).map(Reader::new).ok_or(Unreadable)?;
         let attributes = body.byte().ok_or(Unreadable)?;
         let delta = body.i64().ok_or(Unreadable)?;
-        // Wraps as everywhere: the reader's sum wraps back.
+        // Wrapping is safe, because readers also add the delta with wrapping arithmetic.
         let delta = base.0.wrapping_add(delta).wrapping_sub(date.0);
         put_varint(&mut out, (1 + varint::len(delta) + body.rest().len()) as i64);
         out.push(attributes);
@@ -362,21 +368,21 @@ fn put_varint(out: &mut Vec<u8>, value: i64) {
     out.extend_from_slice(&bytes[..len]);
 }
 
-/// A file that compaction writes, to become a segment.
+/// The output file of a compaction, which later becomes a segment.
 pub(crate) struct Output {
     path: PathBuf,
     file: Arc<dyn File>,
     header: Header,
-    /// What was not written yet.
+    /// Bytes that have not been written to the file yet.
     buffer: Vec<u8>,
-    /// Where it goes.
+    /// The file position at which `buffer` starts.
     written: u64,
-    /// Written, and not yet asked of the disk.
+    /// The number of bytes written since the last fsync.
     unsynced: u64,
     state: State,
 }
 
-/// How far an output has come.
+/// The progress of an [`Output`].
 #[derive(Clone)]
 struct State {
     index: Index,
@@ -385,16 +391,17 @@ struct State {
     has_producers: bool,
 }
 
-/// A state of an output to go back to.
+/// A savepoint to which an [`Output`] can be rolled back.
 pub(crate) struct Mark(State);
 
-/// Bytes for one write.
+/// The number of buffered bytes that triggers a write.
 const WRITE_BYTES: usize = 1 << 20;
-/// Bytes for one sync: the disk is kept busy in small pieces, so that nobody's sync has to wait for a long one.
+/// The number of written bytes that triggers an fsync. Frequent small fsyncs keep producers' fsyncs from waiting for a
+/// long one.
 const SYNC_BYTES: u64 = 8 << 20;
 
 impl Output {
-    /// Begins the file that is to be the segment at `base_offset`.
+    /// Creates the output file for the segment that starts at `base_offset`.
     pub(crate) fn begin(fs: &dyn Fs, dir: &Path, base_offset: Offset, owner: Owner) -> io::Result<Self> {
         let path = FileName::Cleaned(base_offset).path(dir);
         match fs.remove(&path) {
@@ -408,19 +415,19 @@ impl Output {
         Ok(Self { path, file, header, buffer: Vec::new(), written: FIRST_FRAME, unsynced: 0, state })
     }
 
-    /// The file.
+    /// Returns the path of the output file.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Its size so far, in bytes.
+    /// Returns the current size in bytes, including buffered data.
     pub(crate) fn len(&self) -> u64 {
         self.state.position
     }
 
-    /// Adds a batch.
+    /// Appends a batch.
     pub(crate) fn put(&mut self, batch: &[u8]) -> io::Result<()> {
-        let view = BatchView::parse(batch).map_err(|_| io::Error::other("a batch was not written as it should be"))?;
+        let view = BatchView::parse(batch).map_err(|_| io::Error::other("compaction produced an invalid batch"))?;
         let place = Place { generation: self.header.generation, position: self.state.position };
         let len = u32::try_from(batch.len()).expect("a batch is shorter than a segment");
         let head = Head::new(place, Kind::Batch, len, batch);
@@ -444,12 +451,12 @@ impl Output {
         Ok(())
     }
 
-    /// Notes where it is.
+    /// Returns a savepoint at the current position.
     pub(crate) fn mark(&self) -> Mark {
         Mark(self.state.clone())
     }
 
-    /// Forgets what was added since.
+    /// Discards everything appended since `mark`.
     pub(crate) fn go_back_to(&mut self, mark: Mark) -> io::Result<()> {
         self.state = mark.0;
         let position = self.state.position;
@@ -463,8 +470,8 @@ impl Output {
         Ok(())
     }
 
-    /// Makes it a segment that stands for the offsets up to `end_offset`, whole and on the disk, under the name that it
-    /// was made with.
+    /// Writes the header, fsyncs the file and returns it as a segment that covers the offsets up to `end_offset`. The
+    /// file keeps its temporary name.
     pub(crate) fn finish(mut self, end_offset: Offset, clean_to: Offset) -> io::Result<Segment> {
         if !self.buffer.is_empty() {
             self.write()?;
@@ -478,7 +485,7 @@ impl Output {
         if !seeded_bug!("compaction_swaps_before_sync") {
             self.file.sync_data()?;
         }
-        let dir = self.path.parent().expect("a segment lies in a directory");
+        let dir = self.path.parent().expect("a segment path has a parent directory");
         Segment::rewritten(header, dir, &*self.file, index)
     }
 }
@@ -489,7 +496,7 @@ impl State {
         let header = batch.header();
         self.index.note(index_frame(position, end, Span::of(batch)));
         self.position = end;
-        // A batch keeps its date when its tombstones have gone.
+        // A batch keeps its delete horizon after its tombstones are removed, so check that one remains.
         if let Some(date) = date_of(header).filter(|_| header.is_control() || has_tombstone(batch)) {
             self.tombstones_go = self.tombstones_go.min(date);
         }
@@ -509,10 +516,10 @@ mod tests {
     const NOW: Timestamp = Timestamp(1_700_000_000_000);
     const BASE: Offset = 1_000;
 
-    /// A record: its key, its value unless it is a tombstone, and its time against `NOW`.
+    /// A record's key, its value (`None` for a tombstone) and its timestamp relative to `NOW`.
     type Sent = (u8, Option<Vec<u8>>, i64);
 
-    /// A batch at `BASE`, with this in its attributes and producer id.
+    /// Builds a batch at `BASE` with the given attributes and producer ID.
     fn batch_of(sent: &[Sent], attributes: i16, producer_id: i64) -> Vec<u8> {
         let mut builder = BatchBuilder::new();
         for (key, value, time) in sent {
@@ -534,7 +541,7 @@ mod tests {
         bytes
     }
 
-    /// What is decided about a batch where these keys have a later record.
+    /// Filter inputs in which the given keys are superseded by later records.
     struct Case {
         last: OffsetMap,
         producers: HashMap<i64, Offset>,
@@ -563,7 +570,7 @@ mod tests {
     fn records(bytes: &[u8]) -> Vec<(Offset, u8, Option<Vec<u8>>, i64)> {
         let batch = BatchView::parse(bytes).expect("a batch");
         assert_eq!(batch.header().batch_len, bytes.len());
-        batch.verify().expect("its checksum holds");
+        batch.verify().expect("valid checksum");
         let read = batch.records().map(|record| {
             let record = record.expect("well-formed");
             let key = record.key.expect("a key")[0];
@@ -580,7 +587,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_stays_of_a_batch_is_what_it_was(
+        fn retained_records_are_unchanged(
             sent in sent(),
             superseded in proptest::collection::vec(0..20_u8, 0..20),
             date in proptest::option::of(any::<i64>()),
@@ -610,10 +617,10 @@ mod tests {
     }
 
     #[test]
-    fn a_tombstone_goes_when_its_date_has_come_and_not_without_one() {
+    fn tombstone_is_removed_only_at_its_delete_horizon() {
         let bytes = batch_of(&[(1, None, 0), (2, Some(vec![9]), 0)], 0, -1);
         let case = Case::new(&[], &[]);
-        assert_eq!(judged(&case.judge(None), &bytes).0, Verdict::Same, "something before it was left alone");
+        assert_eq!(judged(&case.judge(None), &bytes).0, Verdict::Same, "no delete horizon was assigned");
         for (ms, goes) in [(1, false), (0, true), (-1, true)] {
             let (_, dated) = judged(&case.judge(Some(Timestamp(NOW.0 + ms))), &bytes);
             let (verdict, out) = judged(&case.judge(Some(Timestamp(NOW.0 + 99))), &dated);
@@ -621,20 +628,20 @@ mod tests {
                 assert_eq!(verdict, Verdict::Changed { removed: 1 }, "{ms}");
                 assert_eq!(records(&out), [(BASE + 1, 2, Some(vec![9]), 0)], "{ms}");
             } else {
-                assert_eq!(verdict, Verdict::Same, "{ms}: it has its date, and keeps it");
+                assert_eq!(verdict, Verdict::Same, "{ms}: an existing delete horizon must not change");
             }
         }
     }
 
     #[test]
-    fn records_beyond_the_offset_map_stay_and_so_does_the_header_of_its_last_batch() {
+    fn records_beyond_offset_map_and_last_header_are_kept() {
         let bytes = batch_of(&[(1, Some(vec![1]), 0), (1, None, 0), (1, Some(vec![2]), 0)], 0, -1);
         let case = Case::new(&[1], &[]);
         let judge = Judge { known_to: BASE + 1, ..case.judge(Some(NOW)) };
         let (verdict, out) = judged(&judge, &bytes);
         assert_eq!(verdict, Verdict::Changed { removed: 1 });
         assert_eq!(records(&out).len(), 2);
-        assert_eq!(date_of(&BatchHeader::parse(&out).expect("sane")), None, "its tombstone is not known either");
+        assert_eq!(date_of(&BatchHeader::parse(&out).expect("sane")), None, "the tombstone is beyond the offset map");
         let (verdict, out) = judged(&Judge { known_to: BASE + 3, ..case.judge(None) }, &bytes);
         assert_eq!((verdict, records(&out).len()), (Verdict::Changed { removed: 3 }, 0));
         assert_eq!(BatchHeader::parse(&out).expect("sane").end_offset(), BASE + 3);
@@ -650,7 +657,7 @@ mod tests {
         let header = BatchHeader::parse(&out).expect("sane");
         assert_eq!((header.producer_id, header.producer_epoch, header.base_sequence), (42, 3, 7));
         assert_eq!((header.last_offset(), header.max_timestamp), (BASE + 1, NOW));
-        assert_eq!(judged(&last.judge(None), &out).0, Verdict::Same, "as long as there is no later one");
+        assert_eq!(judged(&last.judge(None), &out).0, Verdict::Same, "the producer has no later batch");
 
         let (verdict, emptied) = judged(&last.judge(None), &with_headers);
         assert_eq!((verdict, records(&emptied).len()), (Verdict::Changed { removed: 2 }, 0));
@@ -662,12 +669,12 @@ mod tests {
     }
 
     #[test]
-    fn one_time_for_all_stays_that() {
+    fn log_append_time_survives_rewrite() {
         let bytes = batch_of(&[(1, Some(vec![1]), 5), (2, None, 9)], 1 << 3, -1);
         let case = Case::new(&[1], &[]);
         let (verdict, out) = judged(&case.judge(Some(Timestamp(NOW.0 + 1_000))), &bytes);
         assert_eq!(verdict, Verdict::Changed { removed: 1 });
-        assert_eq!(records(&out), [(BASE + 1, 2, None, 9)], "of the batch, not of the record");
+        assert_eq!(records(&out), [(BASE + 1, 2, None, 9)], "expected the batch's timestamp");
     }
 
     #[test]
@@ -683,11 +690,11 @@ mod tests {
             let (verdict, out) = judged(&case.judge(Some(NOW)), &pack(&plain, codec));
             assert_eq!(verdict, Verdict::Changed { removed: 1 }, "{codec}");
             let batch = BatchView::parse(&out).expect("a batch");
-            batch.verify().expect("its checksum holds");
+            batch.verify().expect("valid checksum");
             assert_eq!(batch.header().compression(), codec);
             assert!(out.len() < plain.len() / 10, "{codec}: {} of {} bytes", out.len(), plain.len());
             assert_eq!(records(&judgeable(&batch).expect("readable")), records(&plain)[1..], "{codec}");
-            assert!(has_tombstone(&batch), "{codec}: the segment would not note its date");
+            assert!(has_tombstone(&batch), "{codec}: the segment would not record its delete horizon");
 
             let (verdict, out) = judged(&case.judge(None), &out);
             assert_eq!(verdict, Verdict::Changed { removed: 1 }, "{codec}");
@@ -700,7 +707,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_that_cannot_be_judged_is_not() {
+    fn undecodable_compressed_batch_is_unreadable() {
         let case = Case::new(&[1], &[]);
         for attributes in [1, 2, 3, 4] {
             let bytes = batch_of(&[(1, Some(vec![1]), 0)], attributes, -1);

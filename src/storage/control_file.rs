@@ -1,9 +1,11 @@
-//! The control file: how far the log is known to be on the disk, and how the last session ended.
+//! The control file, which stores a partition's log start offset, recovery point and shutdown state.
 //!
-//! Two slots of 4 KiB are written in turn, each within one sector, so that a torn write costs the newer one only.
-//! It is written after every sync of the log and synced a moment later. An old control file is never wrong: it makes
-//! recovery walk further, and take more of the log for possibly unsynced.
-//! An empty, zeroed or short file is normal after a crash in the first moments of a partition (F-5).
+//! The file has two 4 KiB slots that are written alternately. The data of each slot fits into one sector, so a torn
+//! write loses only the newer slot. The file is written after every fsync of the log and is itself fsynced shortly
+//! afterwards.
+//!
+//! An outdated control file is safe: recovery scans further and treats more of the log as possibly unsynced. An empty,
+//! zeroed or short file is normal after a crash just after the partition was created (F-5).
 
 use std::io;
 use std::path::Path;
@@ -22,39 +24,38 @@ const HAS_PRODUCERS: u8 = 1;
 const CRC_AT: usize = 92;
 const SLOT_USED: usize = CRC_AT + 4; // F-5: well within one sector
 
-/// The partition that a file belongs to, written into it so that one in the wrong directory is found out.
+/// The partition that a file belongs to. It is stored in the file to detect files in the wrong directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Owner {
-    /// The topic.
+    /// The topic ID.
     pub(crate) topic: TopicId,
-    /// Its partition.
+    /// The partition number.
     pub(crate) partition: PartitionId,
 }
 
-/// A place up to which everything is on the disk.
+/// A log position up to which all data is durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct RecoveryPoint {
-    /// The next offset.
+    /// The offset of the first record after this point.
     pub(crate) offset: Offset,
-    /// The segment it lies in, or would: by base offset.
+    /// The base offset of the segment that contains this point. The segment may not exist yet.
     pub(crate) segment: Offset,
-    /// The byte in that segment; the end of its header where it has no frames.
+    /// The byte position in that segment. In an empty segment, this is the end of the header page.
     pub(crate) position: u64,
 }
 
-/// How the log was left.
+/// The shutdown state of a log, as stored in the control file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Left {
-    /// A broker has it, or died with it.
+    /// A broker has the log open, or crashed while it was open.
     Open,
-    /// Closed in order: the recovery point is the end of the log.
+    /// The log was closed cleanly, so the recovery point is the end of the log.
     Clean,
-    /// A write or sync failed: what the page cache says about the bytes behind the recovery point is not to be
-    /// believed.
+    /// A write or fsync failed, so the page cache must not be trusted for bytes after the recovery point.
     Fenced,
 }
 
-/// What the control file says.
+/// The content of a control file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Control {
     /// The first offset of the log.
@@ -63,15 +64,16 @@ pub(crate) struct Control {
     pub(crate) recovery_point: RecoveryPoint,
     /// The machine's boot in which this was written.
     pub(crate) boot_id: u128,
-    /// How the log was left.
+    /// The shutdown state.
     pub(crate) left: Left,
 }
 
 impl Control {
-    /// Reads the control file of `dir` and leaves it as it is. `None` where it says nothing, or there is none.
+    /// Reads the control file in `dir` without modifying it. Returns `None` if the file is missing or has no valid
+    /// slot.
     ///
     /// # Errors
-    /// [`Error::UnsupportedVersion`], [`Error::Io`].
+    /// [`Error::UnsupportedVersion`] or [`Error::Io`].
     pub(crate) fn read(fs: &dyn Fs, dir: &Path, owner: Owner) -> Result<Option<Self>> {
         let path = dir.join(CONTROL);
         match fs.open_read(&path) {
@@ -106,7 +108,7 @@ impl Control {
         bytes
     }
 
-    /// Another partition's slot says nothing here.
+    /// Decodes one slot. A slot that belongs to another partition is treated as empty.
     fn decode(bytes: &[u8], owner: Owner) -> Slot {
         let Some(bytes) = bytes.get(..SLOT_USED) else { return Slot::Nothing };
         let crc = u32::from_le_bytes(bytes[CRC_AT..].try_into().expect("4 bytes"));
@@ -139,7 +141,7 @@ impl Control {
     }
 }
 
-/// What the newer slot says; `None` where neither says anything.
+/// Returns the newer valid slot, or `None` if neither slot is valid.
 ///
 /// # Errors
 /// [`Error::UnsupportedVersion`], [`Error::Io`].
@@ -187,7 +189,7 @@ pub(crate) struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// Opens or creates the control file of `dir`, with what it says; `None` where it says nothing.
+    /// Opens or creates the control file in `dir`. Also returns its content, or `None` if it has no valid slot.
     ///
     /// # Errors
     /// [`Error::UnsupportedVersion`] for a file of a later release; [`Error::Io`].
@@ -201,7 +203,7 @@ impl Checkpoint {
         };
         let newest = newest(&*file, &path, owner)?;
         if newest.is_none() {
-            // Blocks for both slots now, so that a full disk can still be written down later.
+            // Allocate both slots now, so that the file can still be updated when the disk is full.
             file.set_len(2 * SLOT_LEN).map_err(|e| Error::io("size", &path, e))?;
             file.allocate(0..2 * SLOT_LEN).map_err(|e| Error::io("allocate", &path, e))?;
         }
@@ -209,7 +211,8 @@ impl Checkpoint {
         Ok((Self { file, owner, newest, has_producers }, newest.map(|slot| slot.control)))
     }
 
-    /// Writes the other slot. On the disk only after [`sync`](Self::sync), or whenever the system likes.
+    /// Overwrites the older slot. The write is guaranteed to be durable only after [`sync`](Self::sync), but may reach
+    /// the disk earlier.
     pub(crate) fn write(&mut self, control: &Control) -> io::Result<()> {
         let (sequence, has_producers) = (self.newest.map_or(0, |slot| slot.sequence) + 1, self.has_producers);
         self.file.write_at(&control.encode(sequence, self.owner, has_producers), (sequence % 2) * SLOT_LEN)?;
@@ -227,7 +230,7 @@ impl Checkpoint {
         self.file.sync_data()
     }
 
-    /// The file, to be synced by somebody who does not keep the others from writing.
+    /// Returns the file handle, so that the caller can fsync it without blocking writers of the control file.
     pub(crate) fn file(&self) -> Arc<dyn File> {
         Arc::clone(&self.file)
     }
@@ -241,7 +244,7 @@ mod tests {
     const OWNER: Owner = Owner { topic: TopicId(7), partition: 1 };
 
     #[test]
-    fn another_partitions_control_file_says_nothing() {
+    fn control_file_of_another_partition_is_ignored() {
         let (disk, dir) = (Simulated::new(1), Path::new("/p"));
         disk.create_dir(dir).expect("made");
         Checkpoint::open(&disk, dir, OWNER).expect("created").0.write(&control(1)).expect("written");
@@ -257,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newer_slot_wins_and_a_torn_one_costs_one_write() {
+    fn torn_newer_slot_falls_back_to_older_slot() {
         let (disk, dir) = (Simulated::new(1), Path::new("/p"));
         disk.create_dir(dir).expect("made");
         let (mut checkpoint, nothing) = Checkpoint::open(&disk, dir, OWNER).expect("created");
@@ -275,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_version_is_refused_unread() {
+    fn newer_control_file_version_is_rejected() {
         let (disk, dir) = (Simulated::new(1), Path::new("/p"));
         disk.create_dir(dir).expect("made");
         Checkpoint::open(&disk, dir, OWNER).expect("created").0.write(&control(1)).expect("written");

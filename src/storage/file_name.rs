@@ -1,39 +1,40 @@
-//! The names of a partition's files, and back.
+//! Formatting and parsing of the file names in a partition's directory.
 
 use std::path::{Path, PathBuf};
 
 use crate::common::types::{Offset, PartitionId, TopicId};
 
-/// The control file (F-5).
+/// Name of the control file (F-5).
 pub(crate) const CONTROL: &str = "control";
 
 /// Digits of a base offset in a file name, so that names sort as offsets do.
 const DIGITS: usize = 20;
 
-/// A partition's directory among those of all topics: by the topic's id, never by a name from outside (F-4).
+/// Returns a partition's directory under `topics`. The name uses the topic ID, never the untrusted topic name (F-4).
 pub(crate) fn partition_dir(topics: &Path, topic: TopicId, partition: PartitionId) -> PathBuf {
     topics.join(format!("{topic}-{partition}"))
 }
 
-/// What a file in a partition's directory is.
+/// The parsed name of a file in a partition's directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum FileName {
     /// A segment of the log, by base offset (F-6).
     Segment(Offset),
-    /// A segment's index, by the same base offset (F-14).
+    /// A segment's index, by the segment's base offset (F-14).
     Index(Offset),
-    /// What is known of producers at an offset (F-20).
+    /// A snapshot of the producer state at an offset (F-20).
     Producers(Offset),
-    /// A file prepared to become a segment (F-15).
+    /// A preallocated segment file, by sequence number (F-15).
     Spare(u64),
-    /// What compaction is writing, by the base offset of the first segment that it is to replace (F-22).
+    /// An unfinished compaction output, by the base offset of the first segment that it will replace (F-22).
     Cleaned(Offset),
-    /// The same, whole and on the disk: it replaces what it covers, also if that was interrupted (F-22).
+    /// A finished and fsynced compaction output. It replaces the segments that it covers, and recovery completes an
+    /// interrupted swap (F-22).
     Swap(Offset),
 }
 
 impl FileName {
-    /// Reads a name; `None` for files that are not ours, which are left alone.
+    /// Parses a file name. Returns `None` for any other file, which the caller must leave untouched.
     pub(crate) fn parse(name: &str) -> Option<Self> {
         let digits = |text: &str| text.bytes().all(|b| b.is_ascii_digit()).then(|| text.parse::<u64>().ok()).flatten();
         if let Some(number) = name.strip_prefix("spare-").and_then(|rest| rest.strip_suffix(".log")) {
@@ -51,7 +52,7 @@ impl FileName {
         }
     }
 
-    /// The file's path in `dir`.
+    /// Returns the file's path in `dir`.
     pub(crate) fn path(self, dir: &Path) -> PathBuf {
         dir.join(match self {
             Self::Segment(base) => format!("{base:020}.log"),
@@ -69,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_read_back_as_they_were_written_and_strangers_are_none_of_ours() {
+    fn file_names_round_trip_and_unknown_names_are_rejected() {
         for name in [
             FileName::Segment(0),
             FileName::Segment(u64::MAX),

@@ -1,4 +1,4 @@
-//! The 16 bytes before each batch: what makes it valid, and nothing else behind the tail.
+//! The frame format: a 16-byte head before each batch, which distinguishes valid batches from stale or torn bytes.
 //!
 //! ```text
 //!  0  u64  commit word: bits 0..30 length, 30..32 kind, 32..64 tag; stored last        F-9
@@ -7,30 +7,30 @@
 //! 12  u32  flags, zero                                                                   F-8
 //! 16  the batch, then zeros to a multiple of 8
 //! ```
-//! A frame is valid if and only if (1) its tag is that of the segment's generation and its own position, (2) its
-//! CRC holds, (3) its kind is known and its length ends inside the segment, and (4) for a batch, the length agrees
-//! with the batch's own and the batch's CRC-32C holds. The tag makes a reused file need no zeroing; the CRC over
-//! the position keeps a misplaced frame from being taken for the one that belongs there.
+//! A frame is valid if and only if (1) its tag matches the segment's generation and the frame's position, (2) its CRC
+//! matches, (3) its kind is known and it ends inside the segment, and (4) for a batch, the length equals the batch's
+//! own length and the batch's CRC-32C matches. Because of the tag, a reused file needs no zeroing. Because the CRC
+//! covers the position, a misplaced frame is never accepted.
 
 use crate::batch;
 
-/// Bytes before the batch (F-8).
+/// The size of the frame head in bytes (F-8).
 pub(crate) const HEAD_LEN: u64 = 16;
-/// Frames begin at multiples of this (F-8).
+/// The alignment of frames in bytes (F-8).
 pub(crate) const ALIGN: u64 = 8;
-/// Where the CRC lies in the head (F-8).
+/// The position of the CRC within the head (F-8).
 pub(crate) const CRC_AT: usize = 8;
-/// What our CRC covers of a batch: its CRC-32C begins behind that (F-10).
+/// The number of leading batch bytes that the frame CRC covers. The batch's own CRC-32C covers the rest (F-10).
 const BATCH_HEAD_LEN: usize = 21;
-/// The longest payload the commit word can say (F-9).
+/// The maximum payload length that fits into the commit word (F-9).
 const LEN_MAX: u32 = (1 << 30) - 1;
 
-/// What a frame holds (F-11).
+/// The type of a frame (F-11).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
     /// A record batch.
     Batch,
-    /// Nothing, to the end of the segment: the segment is sealed.
+    /// Padding up to the end of the segment, which marks the segment as sealed.
     Pad,
 }
 
@@ -51,7 +51,7 @@ impl Kind {
     }
 }
 
-/// Where a frame lies: the two numbers that its tag and CRC bind it to.
+/// The location of a frame, to which its tag and CRC bind it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Place {
     /// The segment's generation.
@@ -61,9 +61,9 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    /// The tag of a frame here: never 0, so that zeros are never a frame (F-9).
+    /// Returns the tag of a frame at this location. The tag is never 0, so zeroed bytes are never a valid frame (F-9).
     fn tag(self) -> u32 {
-        // splitmix64's finisher: every bit of both numbers reaches the upper half.
+        // The splitmix64 finalizer: every input bit affects the upper half of the result.
         let mut x = self.generation ^ self.position.wrapping_mul(0x9E37_79B9_7F4A_7C15);
         x = (x ^ (x >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         x = (x ^ (x >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
@@ -83,19 +83,20 @@ pub(crate) struct Head {
 }
 
 impl Head {
-    /// The head of a frame at `place` around `payload`; for a pad, `len` bytes that are not looked at.
+    /// Creates the head of a frame at `place` for `payload`. For a pad frame, `len` is the padding length and `payload`
+    /// is ignored.
     pub(crate) fn new(place: Place, kind: Kind, len: u32, payload: &[u8]) -> Self {
-        assert!(len <= LEN_MAX, "a frame of {len} bytes is longer than its word can say ({LEN_MAX})");
+        assert!(len <= LEN_MAX, "a frame of {len} bytes exceeds the maximum length ({LEN_MAX})");
         let head = Self { kind, len, crc: 0, flags: 0 };
         Self { crc: head.checksum(place, payload), ..head }
     }
 
-    /// The commit word of this head at `place`.
+    /// Returns the commit word of this head at `place`.
     pub(crate) fn word(self, place: Place) -> u64 {
         (u64::from(place.tag()) << 32) | u64::from(self.low())
     }
 
-    /// The whole head at `place`, to be written at once.
+    /// Encodes the whole head for `place`, to be written in one call.
     pub(crate) fn encode(self, place: Place) -> [u8; HEAD_LEN as usize] {
         let mut bytes = [0; HEAD_LEN as usize];
         bytes[..CRC_AT].copy_from_slice(&self.word(place).to_le_bytes());
@@ -103,7 +104,7 @@ impl Head {
         bytes
     }
 
-    /// CRC and flags as they lie behind the commit word.
+    /// Encodes the CRC and flags, which follow the commit word.
     pub(crate) fn tail(self) -> [u8; 8] {
         let mut bytes = [0; 8];
         bytes[..4].copy_from_slice(&self.crc.to_le_bytes());
@@ -111,7 +112,8 @@ impl Head {
         bytes
     }
 
-    /// Reads a head. `None`: nothing was committed at this place.
+    /// Decodes a head. Returns `None` if the tag does not match `place` or the kind is unknown, which means that no
+    /// frame was committed there.
     pub(crate) fn read(place: Place, bytes: [u8; HEAD_LEN as usize]) -> Option<Self> {
         let word = u64::from_le_bytes(bytes[..8].try_into().expect("8 bytes"));
         if (word >> 32) as u32 != place.tag() {
@@ -123,7 +125,7 @@ impl Head {
         Some(Self { kind: Kind::of(low)?, len: low & LEN_MAX, crc, flags })
     }
 
-    /// Whether the head belongs here and to this payload. Says what is wrong otherwise.
+    /// Checks the flags, and the CRC against `place` and `payload`. Returns the reason if the frame is invalid.
     pub(crate) fn check(self, place: Place, payload: &[u8]) -> Result<(), &'static str> {
         if seeded_bug!("no_crc_check") {
             return Ok(());
@@ -137,7 +139,7 @@ impl Head {
         Ok(())
     }
 
-    /// The position behind this frame and its padding.
+    /// Returns the byte position after this frame and its padding.
     pub(crate) fn end(self, position: u64) -> u64 {
         end_of(position, u64::from(self.len))
     }
@@ -161,7 +163,7 @@ impl Head {
     }
 }
 
-/// The position behind a frame at `position` with `len` bytes of payload (F-8).
+/// Returns the byte position after a frame at `position` with `len` bytes of payload (F-8).
 pub(crate) fn end_of(position: u64, len: u64) -> u64 {
     (position + HEAD_LEN + len).next_multiple_of(ALIGN)
 }
@@ -178,17 +180,17 @@ fn check_batch(payload: &[u8]) -> Result<batch::BatchView<'_>, &'static str> {
     Ok(view)
 }
 
-/// A whole frame.
+/// A valid frame.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Frame<'a> {
-    /// A batch, and the position behind its frame.
+    /// A batch and the byte position after its frame.
     Batch { batch: batch::BatchView<'a>, end: u64 },
-    /// The rest of the segment is empty for ever.
+    /// A pad frame: the rest of the segment is permanently unused.
     Pad,
 }
 
-/// Reads the frame at `place`, where `rest` is what there is from there on: at least a head, and all of the frame if
-/// it is whole. Says what is wrong otherwise.
+/// Decodes and validates the frame at `place`, given the segment's bytes from that position in `rest`. Returns the
+/// reason if the frame is invalid or incomplete.
 pub(crate) fn decode(place: Place, rest: &[u8]) -> Result<Frame<'_>, &'static str> {
     let (head, rest) = rest.split_first_chunk().ok_or("a frame ends inside its head")?;
     let head = Head::read(place, *head).ok_or("there is no frame where one should be")?;
@@ -227,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_of_a_head_or_of_the_batchs_first_bytes_is_seen() {
+    fn every_bit_flip_in_covered_bytes_is_detected() {
         let payload = [7; 64];
         let bytes = encode(PLACE, &payload);
         for bit in 0..(16 + 21) * 8 {
@@ -237,7 +239,7 @@ mod tests {
                 byte => payload[byte - 16] ^= 1 << (bit % 8),
             }
             let whole = Head::read(PLACE, bytes).is_some_and(|head| head.check(PLACE, &payload).is_ok());
-            assert!(!whole, "bit {bit} was flipped and nobody saw it");
+            assert!(!whole, "flipping bit {bit} was not detected");
         }
     }
 

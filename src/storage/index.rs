@@ -1,49 +1,49 @@
-//! Offset and time to byte position, sparse: one entry per [`INTERVAL`] bytes of a segment.
+//! Sparse index from offset and timestamp to byte position, with one entry per [`INTERVAL`] bytes of a segment.
 //!
-//! Kafka keeps two files, one by offset and one by time. Both say where to begin a scan, so here one entry says
-//! both. The file is written when the segment is sealed, checksummed as a whole, never trusted further than to a
-//! place where the scan finds a valid frame, and rebuilt from the segment when it is not there (F-14).
+//! Kafka keeps separate offset and time indexes. Both only give the start of a scan, so here one entry serves both. The
+//! index file is written when the segment is sealed and has one checksum. An entry is used only if a valid frame is
+//! found at its position. A missing index is rebuilt from the segment (F-14).
 
 use crate::common::types::{Offset, Timestamp};
 
-/// Bytes of the segment per entry.
+/// The number of segment bytes per index entry.
 pub(crate) const INTERVAL: u64 = 4096;
 
 const MAGIC: &[u8; 8] = b"HWINDEX1";
-const HEAD_LEN: usize = 24; // F-14: magic, count u32, crc u32, latest timestamp of all
-const ENTRY_LEN: usize = 24; // F-14: offset, position, latest timestamp before
+const HEAD_LEN: usize = 24; // F-14: magic, count u32, crc u32, maximum timestamp
+const ENTRY_LEN: usize = 24; // F-14: offset, position, maximum earlier timestamp
 
-/// One place to begin a scan at.
+/// An index entry: a position at which a scan can start.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Entry {
     /// The first offset of the frame at `position`.
     pub(crate) offset: Offset,
-    /// The frame's first byte.
+    /// The byte position of the frame.
     pub(crate) position: u64,
     /// The latest timestamp of all records of the segment before this frame.
     pub(crate) latest_before: Timestamp,
 }
 
-/// A frame as the index sees it.
+/// The properties of a frame that the index needs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Frame {
-    /// Its first byte.
+    /// The byte position of the frame.
     pub(crate) position: u64,
-    /// The byte behind it.
+    /// The byte position after the frame.
     pub(crate) end: u64,
-    /// Its first record's offset.
+    /// The offset of the first record.
     pub(crate) base_offset: Offset,
-    /// The latest of its timestamps.
+    /// The maximum record timestamp.
     pub(crate) max_timestamp: Timestamp,
 }
 
-/// The entries of one segment, in order, and how far they reach.
+/// The index of one segment, with its entries in log order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Index {
     entries: Vec<Entry>,
-    /// The latest timestamp so far.
+    /// The maximum timestamp of all indexed frames.
     latest: Timestamp,
-    /// The position behind the last frame that was noted.
+    /// The byte position after the last indexed frame.
     end: u64,
 }
 
@@ -54,7 +54,8 @@ impl Default for Index {
 }
 
 impl Index {
-    /// Notes a frame. Frames come in order and without gaps; one that was noted before is passed over.
+    /// Adds a frame to the index. Frames must be added in order and without gaps. A frame that is already indexed is
+    /// ignored.
     pub(crate) fn note(&mut self, frame: Frame) {
         if frame.position < self.end {
             return;
@@ -67,34 +68,34 @@ impl Index {
         self.end = frame.end;
     }
 
-    /// The position behind the last frame that was noted; 0 where there is none.
+    /// Returns the byte position after the last indexed frame, or 0 if the index is empty.
     pub(crate) fn end(&self) -> u64 {
         self.end
     }
 
-    /// The latest timestamp of all frames that were noted.
+    /// Returns the maximum timestamp of all indexed frames.
     pub(crate) fn latest(&self) -> Timestamp {
         self.latest
     }
 
-    /// Where to begin looking for `offset`: the last entry at or before it.
+    /// Returns the last entry at or before `offset`, from which a scan for that offset can start.
     pub(crate) fn before_offset(&self, offset: Offset) -> Option<Entry> {
         let behind = self.entries.partition_point(|entry| entry.offset <= offset);
         behind.checked_sub(1).map(|at| self.entries[at])
     }
 
-    /// Where to begin looking for the first record of `time` or later: the last entry before which everything is
-    /// earlier.
+    /// Returns the entry from which to scan for the first record with a timestamp of at least `time`: the last entry
+    /// that is preceded only by earlier records.
     pub(crate) fn before_time(&self, time: Timestamp) -> Option<Entry> {
         let behind = self.entries.partition_point(|entry| entry.latest_before < time);
         behind.checked_sub(1).map(|at| self.entries[at])
     }
 
-    /// The file's bytes (F-14).
+    /// Encodes the index in its file format (F-14).
     pub(crate) fn encode(&self, generation: u64) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(HEAD_LEN + self.entries.len() * ENTRY_LEN);
         bytes.extend_from_slice(MAGIC);
-        bytes.extend_from_slice(&u32::try_from(self.entries.len()).expect("fewer than pages").to_le_bytes());
+        bytes.extend_from_slice(&u32::try_from(self.entries.len()).expect("at most one entry per page").to_le_bytes());
         bytes.extend_from_slice(&[0; 4]);
         bytes.extend_from_slice(&self.latest.0.to_le_bytes());
         for entry in &self.entries {
@@ -107,8 +108,7 @@ impl Index {
         bytes
     }
 
-    /// Reads a file's bytes; `None` for anything that was not written by [`encode`](Self::encode) for a segment of
-    /// this generation.
+    /// Decodes an index file. Returns `None` unless [`encode`](Self::encode) wrote it for a segment of this generation.
     pub(crate) fn decode(generation: u64, bytes: &[u8]) -> Option<Self> {
         let (head, body) = bytes.split_at_checked(HEAD_LEN)?;
         let count = u32::from_le_bytes(head[8..12].try_into().ok()?) as usize;
@@ -130,7 +130,7 @@ impl Index {
             .collect();
         let rises =
             entries.windows(2).all(|pair| pair[0].offset < pair[1].offset && pair[0].position < pair[1].position);
-        // A file is written for a sealed segment: nothing is noted behind it.
+        // Index files belong to sealed segments, so `end` is set to make the index ignore further frames.
         rises.then_some(Self { entries, latest: Timestamp(number(&head[16..]).cast_signed()), end: u64::MAX })
     }
 }
@@ -157,14 +157,14 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_is_noted_once() {
+    fn adding_an_indexed_frame_changes_nothing() {
         let mut index = sample();
         index.note(Frame { position: 4096, end: 9000, base_offset: 1, max_timestamp: Timestamp(i64::MAX) });
         assert_eq!(index, sample());
     }
 
     #[test]
-    fn a_lookup_gives_the_last_entry_that_is_not_behind_what_is_looked_for() {
+    fn lookup_returns_last_entry_at_or_before_target() {
         let index = sample();
         assert_eq!(index.entries.len(), 50, "one entry per interval, not per frame");
         assert_eq!(index.before_offset(999), None);
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_back_and_any_other_bytes_are_not() {
+    fn index_round_trips_and_rejects_modified_bytes() {
         let index = sample();
         let bytes = index.encode(7);
         assert_eq!(Index::decode(7, &bytes).expect("as written").entries, index.entries);

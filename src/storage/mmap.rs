@@ -1,16 +1,16 @@
-//! The map of a segment file: the only place that turns file memory into slices, and bytes into stores.
+//! Memory map of a segment file. This is the only module that reads or writes mapped memory through raw pointers.
 //!
-//! The map is cut in two by its *committed* end, which only moves up. Below it bytes never change and anyone may
-//! borrow them; above it only the one [`MapWriter`] may touch them, and nobody may look.
+//! The *committed* position divides the map in two and only increases. Bytes below it never change, and any thread may
+//! borrow them. Bytes above it may be accessed only by the single [`MapWriter`].
 //!
-//! - **M-1** `base` points to `len` readable and writable (read-only maps: readable) bytes for as long as `region`
+//! - **MMAP-1** `base` points to `len` readable and writable (read-only maps: readable) bytes for as long as `region`
 //!   lives, and `region` lives as long as the map.
-//! - **M-2** There is at most one `MapWriter` to a map: `Map::writer` hands out the only one.
-//! - **M-3** Bytes below `committed` are never stored to again, by this process or, under the directory's lock, by
-//!   another; `committed` never goes down and never beyond `len`.
-//! - **M-4** A segment file never shrinks while it may be mapped. Nobody but us changes files in a locked data
-//!   directory: a program that truncates one under a running broker takes the process down with SIGBUS.
-#![allow(unsafe_code)] // One of the two homes of unsafe code: file memory has no safe face.
+//! - **MMAP-2** A map has at most one `MapWriter`: `Map::writer` succeeds only once.
+//! - **MMAP-3** Bytes below `committed` are never written again, by this process or, given the directory lock, by
+//!   another. `committed` never decreases and never exceeds `len`.
+//! - **MMAP-4** A segment file never shrinks while it may be mapped. Only the broker changes files in a locked data
+//!   directory. If another program truncates one under a running broker, the process dies with SIGBUS.
+#![allow(unsafe_code)] // Mapped memory has no safe API; unsafe code is confined to here and the ring.
 
 use std::ops::Range;
 use std::ptr;
@@ -29,9 +29,9 @@ pub(crate) struct Map {
     has_writer: AtomicBool,
 }
 
-// SAFETY: `base` is not tied to a thread, and M-1 to M-3 say who may touch what it points to.
+// SAFETY: `base` is not tied to a thread, and MMAP-1 to MMAP-3 govern all access to the memory.
 unsafe impl Send for Map {}
-// SAFETY: as for Send: shared access reads below `committed` only, where nothing changes (M-3).
+// SAFETY: shared access only reads below `committed`, where the bytes never change (MMAP-3).
 unsafe impl Sync for Map {}
 
 impl Map {
@@ -43,23 +43,23 @@ impl Map {
         Self { region, base, len, committed: AtomicU64::new(committed), has_writer: AtomicBool::new(false) }
     }
 
-    /// Hands out the writer of this map.
+    /// Returns the only writer of this map.
     ///
     /// # Panics
-    /// If it was handed out before.
+    /// Panics if called more than once.
     pub(crate) fn writer(self: &Arc<Self>) -> MapWriter {
-        // Relaxed: the flag orders nothing; it only has to be taken once.
+        // Relaxed: the flag orders no other memory; the swap only has to be atomic.
         let taken = self.has_writer.swap(true, Ordering::Relaxed);
-        assert!(!taken, "a map has one writer (M-2)");
+        assert!(!taken, "the map already has a writer (MMAP-2)");
         MapWriter { map: Arc::clone(self) }
     }
 
-    /// Length in bytes.
+    /// Returns the length in bytes.
     pub(crate) fn len(&self) -> u64 {
         self.len
     }
 
-    /// The end of what may be read.
+    /// Returns the byte position up to which the map may be read.
     pub(crate) fn committed(&self) -> u64 {
         // Acquire: pairs with the Release in `MapWriter::commit`; the bytes below were stored before it.
         self.committed.load(Ordering::Acquire)
@@ -68,20 +68,22 @@ impl Map {
     /// Borrows committed bytes.
     ///
     /// # Panics
-    /// If the range is not below the committed end: that would be bytes that may still change.
+    /// Panics if the range extends past the committed position, where bytes may still change.
     pub(crate) fn slice(&self, range: Range<u64>) -> &[u8] {
         let committed = self.committed();
         let Range { start, end } = range;
         assert!(start <= end && end <= committed, "bytes {start}..{end} of a map committed up to {committed}");
         let (start, len) = (start as usize, (end - start) as usize);
-        // SAFETY: start <= committed <= len (M-3), so the pointer stays within the region (M-1).
+        // SAFETY: start <= committed <= len (MMAP-3), so the pointer stays within the region (MMAP-1).
         let first = unsafe { self.base.add(start) };
-        // SAFETY: the bytes lie below `committed`, were stored before it was (Acquire above), and nobody stores to
-        // them again while the region lives (M-1, M-3, M-4); the borrow of `self` keeps the region alive.
+        // SAFETY: the bytes are below `committed`, so they were written before it was advanced (Acquire above) and are
+        // never written again while the region lives (MMAP-1, MMAP-3, MMAP-4). The borrow of `self` keeps the region
+        // alive.
         unsafe { std::slice::from_raw_parts(first, len) }
     }
 
-    /// Brings the pages of a range in, ready to be stored to, without changing a byte. A hint: failure is no harm.
+    /// Prefaults the pages of a range for writing, without changing their content. This is a hint, so errors are
+    /// ignored.
     pub(crate) fn populate(&self, range: Range<u64>) {
         #[cfg(target_os = "linux")]
         if let Region::Mapped(map) = &self.region {
@@ -92,13 +94,13 @@ impl Map {
         let _ = (range, &self.region);
     }
 
-    /// Lets go of the pages of a range; the page cache keeps what they hold. A hint: failure is no harm.
+    /// Unmaps the pages of a range; their content stays in the page cache. This is a hint, so errors are ignored.
     pub(crate) fn release(&self, range: Range<u64>) {
         #[cfg(target_os = "linux")]
         if let Region::Mapped(map) = &self.region {
             let (start, len) = (range.start as usize, (range.end - range.start) as usize);
-            // SAFETY: the map is shared and backed by a file, so dropping its pages loses nothing: the next access,
-            // by whoever, finds the same bytes in the page cache (M-1).
+            // SAFETY: the map is shared and backed by a file, so dropping its pages loses nothing. The next access from
+            // any thread finds the same bytes in the page cache (MMAP-1).
             let _ = unsafe { map.unchecked_advise_range(memmap2::UncheckedAdvice::DontNeed, start, len) };
         }
         #[cfg(not(target_os = "linux"))]
@@ -106,40 +108,41 @@ impl Map {
     }
 }
 
-/// The one who may store into a map, above its committed end.
+/// Exclusive write access to the part of a map above its committed position.
 #[derive(Debug)]
 pub(crate) struct MapWriter {
     map: Arc<Map>,
 }
 
 impl MapWriter {
-    /// Stores `bytes` at `at`.
+    /// Copies `bytes` into the map at position `at`.
     ///
     /// # Panics
-    /// If the range is not between the committed end and the end of the map.
+    /// Panics if the range is not between the committed position and the end of the map.
     pub(crate) fn store(&mut self, at: u64, bytes: &[u8]) {
         self.check(at, bytes.len());
-        // SAFETY: `check` has shown that `at` lies within the region (M-1).
+        // SAFETY: `check` has shown that `at` lies within the region (MMAP-1).
         let to = unsafe { self.map.base.add(at as usize) };
-        // SAFETY: the range is above `committed`, where nobody borrows (M-3) and no other writer is (M-2);
-        // `bytes` is a borrow, hence elsewhere.
+        // SAFETY: the range is above `committed`, so it is not borrowed (MMAP-3) and no other writer exists (MMAP-2).
+        // `bytes` is a borrow and therefore cannot overlap the range.
         unsafe { ptr::copy_nonoverlapping(bytes.as_ptr(), to, bytes.len()) };
     }
 
-    /// Stores a commit word: little-endian, whole, and after everything stored before it.
+    /// Atomically stores a little-endian commit word, ordered after all earlier stores.
     ///
     /// # Panics
-    /// As [`store`](Self::store), and if `at` is not a multiple of 8.
+    /// Panics if the word is not between the committed position and the end of the map, or if `at` is not a multiple of
+    /// 8.
     pub(crate) fn store_word(&mut self, at: u64, word: u64) {
         self.check(at, size_of::<u64>());
         assert!(at.is_multiple_of(8), "a commit word at {at}, which is not a multiple of 8");
-        // SAFETY: `check` has shown that `at` lies within the region (M-1).
+        // SAFETY: `check` has shown that `at` lies within the region (MMAP-1).
         let to = unsafe { self.map.base.add(at as usize) };
-        // SAFETY: regions begin at a multiple of 8 (pages or u64s) and so does `at`; the word is above `committed`,
-        // so nobody else touches it (M-2, M-3).
+        // SAFETY: the region (pages or u64s) is aligned to 8 bytes, and so is `at`. The word is above `committed`, so
+        // no other thread accesses it (MMAP-2, MMAP-3).
         let slot = unsafe { std::sync::atomic::AtomicU64::from_ptr(to.cast()) };
-        // Release: a process that dies between two stores leaves the word only behind the bytes that it covers;
-        // pairs with nothing in this process, which reads behind `committed` alone.
+        // Release: if the process crashes, the commit word is never present without the bytes that it covers. This
+        // pairs with no load in this process, whose readers synchronize through `committed`.
         slot.store(word.to_le(), std::sync::atomic::Ordering::Release);
     }
 
@@ -161,8 +164,8 @@ impl MapWriter {
     }
 }
 
-/// Makes the C library tell [`fork`](crate::platform::fs::fork) about every fork. M-2 and M-3 depend on it, because a child
-/// shares the maps.
+/// Registers a `pthread_atfork` handler that notifies [`fork`](crate::platform::fs::fork) of every fork. MMAP-2 and
+/// MMAP-3 depend on the handler, because a child process shares the maps.
 pub(crate) fn watch_forks() {
     #[cfg(all(unix, not(miri)))]
     {
@@ -177,14 +180,16 @@ pub(crate) fn watch_forks() {
     }
 }
 
-/// Forks, for tests that have a process to themselves. Returns the child's id, and 0 in the child.
+/// Forks the process, for tests that run in a process of their own. Returns the child's PID in the parent and 0 in the
+/// child.
 #[cfg(all(test, target_os = "linux", not(miri)))]
 pub(crate) fn fork() -> i32 {
     // SAFETY: this is the POSIX signature.
     unsafe extern "C" {
         fn fork() -> i32;
     }
-    // SAFETY: the C library keeps its allocator usable in the child. A lock of another thread can only block it.
+    // SAFETY: the C library keeps its allocator usable in the child. A lock held by another thread can at worst block
+    // the child.
     unsafe { fork() }
 }
 
@@ -199,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_committed_can_be_borrowed_while_the_writer_goes_on() {
+    fn committed_bytes_can_be_borrowed_during_later_writes() {
         let map = map_of(4);
         let mut writer = map.writer();
         writer.store(8, b"payload!");
@@ -211,14 +216,14 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_may_still_change_are_not_lent_and_committed_ones_not_changed() {
+    fn access_that_violates_map_invariants_panics() {
         fn panics(f: impl FnOnce()) -> bool {
             std::panic::catch_unwind(std::panic::AssertUnwindSafe(f)).is_err()
         }
         let map = map_of(4);
         let mut writer = map.writer();
         writer.commit(8);
-        assert!(panics(|| drop(map.slice(0..9).to_vec())), "lent beyond the committed end");
+        assert!(panics(|| drop(map.slice(0..9).to_vec())), "borrowed beyond the committed end");
         assert!(panics(|| writer.store(7, b"x")), "stored below the committed end");
         assert!(panics(|| writer.store(31, b"xy")), "stored beyond the map");
         assert!(panics(|| writer.store(u64::MAX, b"xy")), "wrapped around");

@@ -1,7 +1,7 @@
-//! One partition's directory: segments, their frames and indexes, the control file, and what a crash leaves of them.
+//! On-disk storage of one partition: segments, frames, indexes, the control file and crash recovery.
 //!
-//! Storage knows batches and offsets, no topics and no waiting. The rules F-n are those of `docs/format.md`; all
-//! numbers here are little-endian (F-1).
+//! This layer deals with batches and offsets. It has no notion of topic handles or of waiting for records. The F-n
+//! rules are defined in `docs/format.md`. All integers are little-endian (F-1).
 
 pub(crate) mod file_name;
 pub(crate) mod frame;

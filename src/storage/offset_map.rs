@@ -1,54 +1,54 @@
-//! Which record of each key is the last: 24 bytes a key, in memory that is bounded from the beginning.
+//! Map from record key to latest offset, used by compaction. It has a fixed capacity and uses 24 bytes per slot.
 //!
-//! Keys are not kept, only a hash of 128 bits. Two keys of one hash would cost a record that nobody superseded, so the
-//! hash is SipHash with a secret that is drawn anew for every map: 2^32 keys have one such pair with a probability of
-//! 2^-65, and whoever chooses the keys cannot help it (Kafka takes MD5 here, for which pairs can be made).
+//! The map stores a 128-bit hash instead of the key. A collision would delete a record that was not superseded, so the
+//! hash is SipHash with a new random secret for every map. Among 2^32 keys the probability of a collision is 2^-65, and
+//! an attacker who chooses the keys cannot raise it. (Kafka uses MD5, for which collisions can be constructed.)
 
 use crate::common::types::Offset;
 
-/// Key to last offset, by open addressing.
+/// Open-addressing hash table from key hash to latest offset.
 pub(crate) struct OffsetMap {
     secret: [u64; 2],
-    /// Both halves of the hash, and the offset plus one: zeros are an empty place, so fresh memory is an empty map and
-    /// costs nothing until it is touched.
+    /// The slots, each with both halves of the hash and the offset plus one. An all-zero slot is empty, so zeroed
+    /// memory is an empty map and costs nothing until it is touched.
     places: Vec<[u64; 3]>,
     len: usize,
     len_max: usize,
 }
 
-/// What a map knows of a key.
+/// The 128-bit hash of a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Hash([u64; 2]);
 
-/// Bytes for each place.
+/// The size of one slot in bytes.
 const PLACE_BYTES: usize = size_of::<[u64; 3]>();
-/// So full, in percent, that searches are still short.
+/// The maximum load factor in percent, chosen to keep probe sequences short.
 const FULL_PERCENT: usize = 75;
-/// With less than this nothing would ever be done.
+/// The minimum number of slots, so that compaction makes progress even with a tiny memory limit.
 const PLACES_MIN: usize = 1024;
 
 impl OffsetMap {
-    /// A map with room for `keys` keys, or for as many as fit `bytes_max` bytes where that is less.
+    /// Creates a map for `keys` keys, or for as many as fit into `bytes_max` bytes if that is fewer.
     pub(crate) fn new(keys: u64, bytes_max: usize, secret: [u64; 2]) -> Self {
         let wanted = usize::try_from(keys).unwrap_or(usize::MAX).saturating_mul(100) / FULL_PERCENT + 1;
         let places = wanted.min(bytes_max / PLACE_BYTES).max(PLACES_MIN);
         Self { secret, places: vec![[0; 3]; places], len: 0, len_max: places.saturating_mul(FULL_PERCENT) / 100 }
     }
 
-    /// What stands for a key here, and nowhere else.
+    /// Hashes a key with this map's secret. The result is meaningful only for this map.
     pub(crate) fn hash(&self, key: &[u8]) -> Hash {
         Hash(sip_hash::<1, 3>(self.secret, key))
     }
 
-    /// Brings the places of these keys near. The map is larger than every cache: looked at one after the other, each
-    /// place would be waited for; together they come at once.
+    /// Prefetches the slots of these hashes. The map is usually larger than the CPU caches, and loading many slots
+    /// together overlaps the cache misses.
     pub(crate) fn bring_near(&self, hashes: impl Iterator<Item = Hash>) {
         let all = hashes.fold(0, |all, hash| all ^ self.places[self.first_place(hash)][2]);
         std::hint::black_box(all);
     }
 
-    /// Notes that a key has a record at `offset`, which is not before any that was noted. False, and nothing noted, if
-    /// there is no more room.
+    /// Records `offset` as the latest offset of a key. Offsets must be inserted in non-decreasing order. Returns
+    /// `false` and changes nothing if the key is new and the map is full.
     pub(crate) fn note(&mut self, hash: Hash, offset: Offset) -> bool {
         let at = self.place(hash);
         if self.places[at][2] == 0 {
@@ -65,12 +65,12 @@ impl OffsetMap {
         self.len == 0
     }
 
-    /// The last offset that was noted for a key.
+    /// Returns the latest offset recorded for a key.
     pub(crate) fn last(&self, hash: Hash) -> Option<Offset> {
         self.places[self.place(hash)][2].checked_sub(1)
     }
 
-    /// Where the hash lies, or would.
+    /// Returns the index of the slot that holds `hash`, or of the empty slot where it would be inserted.
     fn place(&self, hash: Hash) -> usize {
         let mut at = self.first_place(hash);
         loop {
@@ -82,13 +82,14 @@ impl OffsetMap {
         }
     }
 
-    /// Where to look first. The upper bits of the product: as even as the remainder, without a division.
+    /// Returns the first slot to probe. The upper bits of the product are as uniform as a remainder and need no
+    /// division.
     fn first_place(&self, hash: Hash) -> usize {
         ((u128::from(hash.0[0]) * self.places.len() as u128) >> 64) as usize
     }
 }
 
-/// SipHash-`C`-`D` with a result of 128 bits.
+/// Computes SipHash-`C`-`D` with a 128-bit result.
 fn sip_hash<const C: usize, const D: usize>(secret: [u64; 2], bytes: &[u8]) -> [u64; 2] {
     let [k0, k1] = secret;
     let mut v = [
@@ -103,7 +104,7 @@ fn sip_hash<const C: usize, const D: usize>(secret: [u64; 2], bytes: &[u8]) -> [
     }
     let mut last = [0; 8];
     last[..rest.len()].copy_from_slice(rest);
-    last[7] = bytes.len() as u8; // its lowest eight bits are what is asked for
+    last[7] = bytes.len() as u8; // SipHash uses the length modulo 256
     absorb::<C>(&mut v, u64::from_le_bytes(last));
     v[2] ^= 0xee;
     let low = finish::<D>(&mut v);
@@ -145,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hash_is_that_of_its_authors() {
+    fn sip_hash_matches_reference_vectors() {
         // The first of the vectors that come with SipHash-2-4-128: secret 00 01 .. 0f, messages of 0 and 1 bytes.
         let secret = [0x0706_0504_0302_0100, 0x0f0e_0d0c_0b0a_0908];
         let bytes = |hash: [u64; 2]| [hash[0].to_le_bytes(), hash[1].to_le_bytes()].concat();
@@ -173,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_map_refuses_new_keys_and_still_notes_those_it_has() {
+    fn full_map_rejects_new_keys_but_updates_existing_ones() {
         let mut map = OffsetMap::new(u64::MAX, 0, [1, 2]);
         let secret = OffsetMap::new(0, 0, [1, 2]);
         let key = |number: u64| secret.hash(&number.to_le_bytes());

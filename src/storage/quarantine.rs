@@ -1,4 +1,4 @@
-//! Copies of damaged files, put aside for a person to look at.
+//! The quarantine directory, which keeps copies of corrupt files for an operator to inspect.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -13,12 +13,12 @@ use crate::platform::sync::plain::Mutex;
 use crate::storage::scanner::data_ranges;
 use crate::storage::segment::FIRST_FRAME;
 
-/// Where the copies of one partition's files go.
+/// Copies one partition's files into the quarantine directory.
 #[derive(Debug)]
 pub(crate) struct Quarantine {
     dir: PathBuf,
     partition: TopicPartition,
-    /// Files of which there is a copy. Guards only itself.
+    /// Names of the files that have been copied. The mutex protects only this field.
     copied: Mutex<BTreeSet<OsString>>,
 }
 
@@ -27,23 +27,23 @@ impl Quarantine {
         Self { dir, partition, copied: Mutex::default() }
     }
 
-    /// Copies a file, once, under the partition's name and its own. A copy that fails is tried again when the damage
-    /// is met again; a file that is not there has none.
+    /// Copies a file into the quarantine at most once, prefixing its name with the partition's name. Errors are
+    /// ignored: a failed copy is retried when the corruption is next encountered, and a missing file gets no copy.
     pub(crate) fn put_aside(&self, fs: &dyn Fs, path: &Path) {
         let Some(name) = path.file_name() else { return };
         if self.copied.lock().contains(name) {
             return;
         }
-        // One from an earlier session stays: then the damage was fresher.
+        // A copy from an earlier run is kept, because it was made closer to the time of the corruption.
         if self.copy(fs, path, &name.to_string_lossy(), 0).is_ok() {
             self.copied.lock().insert(name.to_owned());
         }
     }
 
-    /// Puts some files of a directory aside, and removes them there.
+    /// Moves the files of `dir` whose names match `is_meant` into the quarantine.
     ///
     /// # Errors
-    /// [`Error::Io`]: a file of which there is no whole copy stays where it is.
+    /// [`Error::Io`]. A file is removed only after it has been copied completely.
     pub(crate) fn take_out(&self, fs: &dyn Fs, dir: &Path, is_meant: impl Fn(&str) -> bool) -> Result<()> {
         let names = fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
         for name in names.iter().filter(|name| is_meant(name)) {
@@ -79,14 +79,15 @@ impl Quarantine {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(None),
             created => created?,
         };
-        // Half a copy would pass for one.
+        // Remove a partial copy, which would be mistaken for a complete one.
         copy_sparse(&*from, &*to, position).inspect_err(|_| _ = fs.remove(&copy))?;
         fs.sync_dir(&self.dir)?;
         self.dir.parent().map_or(Ok(()), |home| fs.sync_dir(home)).map(|()| Some(copy))
     }
 }
 
-/// Gives `to` the length of `from`, its first page and its bytes from `position` on. Zeros take no space.
+/// Copies the first page of `from` and its bytes from `position` onwards into a sparse file of the same length, and
+/// fsyncs it.
 fn copy_sparse(from: &dyn File, to: &dyn File, position: u64) -> io::Result<()> {
     const PIECE: u64 = 1 << 20;
     let len = from.len()?;
@@ -114,7 +115,7 @@ mod tests {
     use crate::platform::fs::Simulated;
 
     #[test]
-    fn nothing_is_taken_out_of_which_there_is_no_copy() {
+    fn file_is_removed_only_after_it_is_copied() {
         let (disk, dir) = (Simulated::memory(), Path::new("/orders"));
         let partition = TopicPartition { topic: TopicName::new("orders").expect("a name"), partition: 0 };
         let quarantine = Quarantine::new("/quarantine".into(), partition);

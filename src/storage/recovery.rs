@@ -1,15 +1,16 @@
-//! What a crash left: where the log ends, what is cut, and when that is refused (F-17).
+//! Crash recovery of one partition: finds the end of the log, truncates a torn tail and reports corruption (F-17).
 //!
-//! The walk begins at the recovery point, so it does not depend on how long the log is. It reads with `read_at`, not
-//! through the map: a bad sector is then an error, not a signal.
+//! The scan starts at the recovery point, so its cost does not depend on the length of the log. It reads with `read_at`
+//! instead of the memory map, so that a bad sector causes an I/O error and not SIGBUS.
 //!
-//! - *Before the recovery point* everything was synced. What is invalid there is corruption, and is never cut.
-//! - *Behind it*, the first invalid frame is the torn tail. It and everything behind it is
-//!   [truncated](crate::storage::truncation), durably, before anything is appended or read: otherwise a later frame could
-//!   make an old one reachable again, or a later power cut take back what was read.
-//! - *The same boot id* suggests that only the process died, but does not prove it: a detached volume or a restored
-//!   snapshot loses the page cache too. So the walk is the same, and signs of a lost write make it count as a power cut.
-//!   Only an invalid frame that does not look like a lost write counts as corruption then.
+//! - *Before the recovery point*, everything was fsynced. Invalid data there is corruption and is never truncated.
+//! - *After the recovery point*, the first invalid frame starts the torn tail. The tail is durably
+//!   [truncated](crate::storage::truncation) before any append or read. Otherwise a new frame could make an old one
+//!   reachable again, or a later power failure could lose records that were already read.
+//! - *An unchanged boot ID* suggests that only the process crashed, but does not prove it: a detached volume or a
+//!   restored snapshot also loses the page cache. Recovery therefore runs the same scan, and assumes a power failure if
+//!   it finds signs of a lost write. With an unchanged boot ID, an invalid frame that does not look like a lost write
+//!   counts as corruption.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -29,76 +30,80 @@ use crate::storage::segment::header::{Header, NoHeader, VERSION_SUPPORTED};
 use crate::storage::segment::writer::Tail;
 use crate::storage::truncation::{QuarantinedTail, Truncation};
 
-/// What recovery works on.
+/// The partition directory and settings that recovery works with.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Site<'a> {
     pub(crate) fs: &'a dyn Fs,
     pub(crate) dir: &'a Path,
     pub(crate) owner: Owner,
-    /// For errors and reports.
+    /// The partition's name, for errors and reports.
     pub(crate) partition: &'a TopicPartition,
     pub(crate) on_damage: OnDamage,
     pub(crate) quarantine: &'a Quarantine,
-    /// Bytes that copies in the quarantine must leave free.
+    /// Free space, in bytes, that must remain after a copy to the quarantine.
     pub(crate) min_free: u64,
-    /// Nothing is expected to be there.
+    /// Whether the partition is being created, so that an empty directory is expected.
     pub(crate) is_new: bool,
 }
 
-/// How the last session of a partition ended, and what was done about it.
+/// Report of how a partition was last shut down and what recovery did when opening it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct RecoveryReport {
-    /// The partition.
+    /// The partition that was recovered.
     pub partition: TopicPartition,
-    /// How the last session ended.
+    /// How the partition was last shut down.
     pub ended: Ended,
-    /// The offset behind the last record that is there.
+    /// The log end offset after recovery: the offset after the last record.
     pub end_offset: Offset,
-    /// Where the log was cut: at the first invalid frame among those that were not known to be synced.
+    /// The point at which the log was truncated, if it was: the first invalid frame in the part that was not known to
+    /// be fsynced.
     pub torn: Option<TornTail>,
-    /// The valid batches that lay behind the cut, and the files in which they were saved.
+    /// Valid batches that followed the truncation point, and the files in which they were saved.
     pub quarantined: Vec<QuarantinedTail>,
-    /// Damage that was passed over, as the broker was told to.
+    /// Corrupt ranges that were skipped, as the broker's [`OnCorruption`] policy allows.
     pub skipped: Vec<Damage>,
-    /// Corruption that was left in the log under [`OnDamage::Refuse`]: a reader that reaches it gets an error. Recovery
-    /// reads only the end of the log, so there may be more.
+    /// Corrupt ranges that were left in the log under [`OnCorruption::Refuse`]. A reader that reaches one gets an
+    /// error. Recovery reads only the end of the log, so this list may be incomplete.
     pub corrupt: Vec<Damage>,
     /// Files that were missing or unusable, and whose content was rebuilt from the segments.
     pub rebuilt: Vec<PathBuf>,
 }
 
-/// How a session ended.
+/// The way in which a partition was last shut down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Ended {
-    /// There was none before.
+    /// The partition is new and has not been opened before.
     New,
-    /// Closed in order.
+    /// The partition was closed cleanly.
     Closed,
-    /// The process ended without closing; the machine ran on.
+    /// The process exited or crashed without closing the partition, but the machine kept running.
     ProcessDied,
-    /// The machine was restarted under it, or unsynced writes were lost in another way, as with a detached volume.
+    /// The machine restarted while the partition was open, or unsynced writes were lost in another way, such as a
+    /// detached volume.
     MachineDied,
-    /// A write or sync had failed; what was not known to be on the disk was read again from there.
+    /// The partition had failed after a write or fsync error. Recovery bypassed the page cache and reread the unsynced
+    /// part of the log from disk.
+    #[doc(alias = "PartitionFailed")]
     Fenced,
 }
 
-/// The torn end of a log, which was cut.
+/// An incompletely written end of a log that recovery truncated.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct TornTail {
-    /// The segment it was in.
+    /// The segment file that was truncated.
     pub path: PathBuf,
-    /// Where the cut was made, in bytes.
+    /// The byte position of the truncation in that file.
     pub position: u64,
-    /// What was wrong with the first frame that was cut.
+    /// The reason why the first truncated frame was invalid.
     pub reason: &'static str,
-    /// Whole segments behind it that were removed.
+    /// The number of later segments that were removed entirely.
     pub segments_removed: usize,
 }
 
-/// A partition's directory, ready to be read and written.
+/// The state of a partition after recovery, ready for reads and appends.
 #[derive(Debug)]
 pub(crate) struct Recovered {
     /// Base offsets of the segments, in order.
@@ -107,19 +112,19 @@ pub(crate) struct Recovered {
     pub(crate) tail: Option<Tail>,
     pub(crate) log_start: Offset,
     pub(crate) end_offset: Offset,
-    /// Up to here everything is on the disk.
+    /// The position up to which the log is durable.
     pub(crate) durable: RecoveryPoint,
-    /// Where the next frame goes.
+    /// The position of the next frame.
     pub(crate) end: RecoveryPoint,
     pub(crate) checkpoint: Checkpoint,
-    /// Whether this recovery has written, durably, that the log is open.
+    /// Whether this recovery has already durably marked the log as open in the control file.
     pub(crate) is_marked_open: bool,
-    /// Numbers of prepared files that are there.
+    /// The sequence numbers of the existing preallocated segment files.
     pub(crate) spares: Vec<u64>,
     pub(crate) report: RecoveryReport,
 }
 
-/// Opens a partition's directory and puts right what a crash left.
+/// Opens a partition's directory and recovers it from a crash, if there was one.
 pub(crate) fn recover(site: Site<'_>) -> Result<Recovered> {
     let Site { fs, dir, .. } = site;
     let boot_id = fs.boot_id().map_err(|e| Error::io("read the boot id for", dir, e))?;
@@ -131,14 +136,14 @@ pub(crate) fn recover(site: Site<'_>) -> Result<Recovered> {
     let ended = ended(control.as_ref(), bases.is_empty(), boot_id);
     let mut control = control.unwrap_or_else(|| rebuilt(&bases, boot_id));
     if is_before_start(&control, &bases) {
-        // That the log begins there may be in the page cache only: then a power cut would have it begin in segments that
-        // are gone.
+        // Make the log start offset durable first. It may be only in the page cache, and after a power failure the log
+        // would then start in segments that were deleted.
         let is_noted = seeded_bug!("recovery_drops_before_noted")
             || unless_full(checkpoint.write(&control).and_then(|()| checkpoint.sync()))
                 .map_err(|e| Error::io("write the control file of", dir, e))?;
         while is_before_start(&control, &bases) {
             let base = bases.remove(0);
-            // Otherwise the file is left to the next open.
+            // If the start offset could not be persisted, leave the file for the next open to remove.
             if is_noted {
                 remove_segment(site, base)?;
             }
@@ -147,7 +152,7 @@ pub(crate) fn recover(site: Site<'_>) -> Result<Recovered> {
     control.recovery_point = past_dropped(&control, &bases, ended);
     let mut walk = LogWalk::through(site, ended, &bases, control.recovery_point, is_rebuilt)?;
     if walk.ended == Ended::ProcessDied && walk.has_lost_writes()? {
-        // No boot has the id 0. If this recovery is interrupted, the next one must not trust the page cache either.
+        // No boot has the ID 0. If this recovery is interrupted, the next one must not trust the page cache either.
         control.boot_id = 0;
         unless_full(checkpoint.write(&control)).map_err(|e| Error::io("write the control file of", dir, e))?;
         walk = LogWalk::through(site, Ended::MachineDied, &bases, control.recovery_point, is_rebuilt)?;
@@ -180,10 +185,11 @@ pub(crate) fn recover(site: Site<'_>) -> Result<Recovered> {
     }
     recovered.checkpoint.has_producers |= has_snapshot;
     match ended {
-        // Nothing, or a segment that was named and never written to.
+        // After a clean shutdown there is nothing to truncate, except possibly a segment that was created but never
+        // written.
         Ended::Closed if keep == recovered.bases.len() => {}
         Ended::Closed => recovered.truncate(site, keep, reason)?,
-        // The page cache has it all, and the log settles it with its first sync: see `Flush::settle`.
+        // All data is still in the page cache. The log's first fsync makes it durable; see `Flush::settle`.
         Ended::ProcessDied => {
             recovered.drop_used_spares(site)?;
             recovered.truncate(site, keep, reason)?;
@@ -202,8 +208,8 @@ pub(crate) fn recover(site: Site<'_>) -> Result<Recovered> {
     Ok(recovered)
 }
 
-/// Returns whether a write succeeded, and fails only if the reason is not a full disk. A full copy-on-write file system
-/// refuses even to overwrite, and the log must be readable there.
+/// Returns `true` if the write succeeded and `false` if the disk is full, and passes on other errors. A full
+/// copy-on-write file system rejects even overwrites, and the log must stay readable there.
 fn unless_full(written: io::Result<()>) -> io::Result<bool> {
     written.map(|()| true).or_else(|error| if is_full(&error) { Ok(false) } else { Err(error) })
 }
@@ -221,8 +227,10 @@ fn ended(control: Option<&Control>, is_empty: bool, boot_id: u128) -> Ended {
     }
 }
 
-/// Without a control file: the segments say where the log begins, and the last one is walked from its start. Those
-/// before it were complete when it was begun; what is not whole in them is found, and said, when it is read.
+/// Builds the control state when the control file is missing or unusable.
+///
+/// The first segment gives the log start offset, and the last segment is scanned from its beginning. Earlier segments
+/// were complete when the last one was created; readers detect and report any corruption in them.
 fn rebuilt(bases: &[Offset], boot_id: u128) -> Control {
     let last = bases.last().copied().unwrap_or(0);
     Control {
@@ -237,11 +245,11 @@ fn rebuilt(bases: &[Offset], boot_id: u128) -> Control {
 struct Listing {
     bases: Vec<Offset>,
     spares: Vec<u64>,
-    /// What compaction was writing.
+    /// Base offsets of compaction outputs that were still being written.
     cleaned: Vec<Offset>,
-    /// What it had written, and not yet put in the place of what it covers.
+    /// Base offsets of finished compaction outputs that have not yet replaced their input segments.
     swaps: Vec<Offset>,
-    /// Whether there is a snapshot of the producers.
+    /// Whether the directory contains a producer snapshot.
     has_snapshot: bool,
 }
 
@@ -265,8 +273,7 @@ fn list(site: Site<'_>) -> Result<Listing> {
 }
 
 impl Listing {
-    /// Ends what compaction was at when it was interrupted: what is not whole is thrown away, what is whole is put in
-    /// its place (F-22).
+    /// Completes an interrupted compaction: deletes unfinished outputs and swaps in finished ones (F-22).
     fn finish_compaction(&mut self, site: Site<'_>) -> Result<()> {
         for base in self.cleaned.drain(..) {
             remove(site, FileName::Cleaned(base))?;
@@ -285,13 +292,14 @@ impl Listing {
                 return Err(Error::UnsupportedVersion { path: swap, found, supported: VERSION_SUPPORTED });
             }
             Ok(Header { compacted: Some(compacted), .. }) => Some(compacted.end_offset),
-            // It was on the disk and is not what it was. What it was to replace is worth more, if it is still there;
-            // and if not, readers are to be told.
+            // The swap file was durable, so it is corrupt. Prefer the original segment if it still exists. Otherwise
+            // install the corrupt file, so that readers report the corruption.
             Ok(_) | Err(NoHeader::Damaged(_)) if self.bases.contains(&base) => None,
             Ok(_) | Err(NoHeader::Damaged(_)) => Some(base),
         };
         let Some(end) = covers else {
-            // It may hold the only copy of segments that were removed already. Without room it stays where it is.
+            // The swap file may hold the only copy of segments that were already removed. If it cannot be copied to the
+            // quarantine, keep it here under another name.
             let is_saved = site.quarantine.save_tail(site.fs, &swap, 0).is_ok();
             let kept = swap.with_extension(format!("swap.cut.{:x}", site.fs.random()));
             return match is_saved {
@@ -299,14 +307,15 @@ impl Listing {
                 false => site.fs.rename(&swap, &kept).map_err(|e| Error::io("rename", &swap, e)),
             };
         };
-        // Its name may be in the page cache only: it must not be lost once the first of the others is.
+        // Make the swap file's directory entry durable before removing any segment that it replaces.
         sync_dir(site)?;
         let covered = self.bases.partition_point(|other| *other <= base)..self.bases.partition_point(|b| *b < end);
         if !covered.is_empty() && !seeded_bug!("compaction_keeps_covered") {
             for covered in self.bases.drain(covered) {
                 remove_segment(site, covered)?;
             }
-            // As long as one of them may come back, the name that tells so has to stay.
+            // Make the removals durable before the rename. Only the `.swap` name shows that the segments are obsolete,
+            // should they reappear after a power failure.
             sync_dir(site)?;
         }
         let place = FileName::Segment(base).path(site.dir);
@@ -318,8 +327,8 @@ impl Listing {
     }
 }
 
-/// Whether the first segment lies wholly before the log's start: its removal was interrupted, or taken back by a power
-/// cut.
+/// Returns whether the first segment lies entirely before the log start offset. That happens when its deletion was
+/// interrupted or was undone by a power failure.
 fn is_before_start(control: &Control, bases: &[Offset]) -> bool {
     match bases {
         [_, next, ..] if *next <= control.log_start => true,
@@ -328,14 +337,16 @@ fn is_before_start(control: &Control, bases: &[Offset]) -> bool {
     }
 }
 
-/// Whether the segment that the recovery point is in was let go of.
+/// Returns whether the segment that contains the recovery point has been deleted.
 fn is_point_dropped(control: &Control, bases: &[Offset]) -> bool {
     let point = control.recovery_point;
     point.offset <= control.log_start && !bases.contains(&point.segment) && !seeded_bug!("recovery_point_dropped")
 }
 
-/// The recovery point, or where the log begins now if its segment was let go of: all of that was deleted, and what
-/// follows was not synced. After a power cut even the name of what follows may be gone.
+/// Returns the recovery point, or the start of the log if the recovery point's segment has been deleted.
+///
+/// In that case all synced data was deleted, and the remainder was not synced. After a power failure even the directory
+/// entry of the next segment may be missing.
 fn past_dropped(control: &Control, bases: &[Offset], ended: Ended) -> RecoveryPoint {
     if !is_point_dropped(control, bases) {
         return control.recovery_point;
@@ -353,7 +364,7 @@ fn remove_segment(site: Site<'_>, base: Offset) -> Result<()> {
     remove(site, FileName::Segment(base))
 }
 
-/// Removes a file that may be gone already.
+/// Removes a file, ignoring the error if it does not exist.
 fn remove(site: Site<'_>, name: FileName) -> Result<()> {
     let path = name.path(site.dir);
     match site.fs.remove(&path) {
@@ -370,8 +381,8 @@ fn sync_dir(site: Site<'_>) -> Result<()> {
 }
 
 impl Recovered {
-    /// Replaces the lost snapshots of the producers by an empty file, which takes no space. It is no valid snapshot, so
-    /// the producers' state is rebuilt from the start of the log (F-20).
+    /// Creates an empty file in place of the lost producer snapshots. The file needs no disk space and is not a valid
+    /// snapshot, so it forces producer state to be rebuilt from the start of the log (F-20).
     fn replace_snapshots(&mut self, site: Site<'_>) -> Result<()> {
         let path = FileName::Producers(self.log_start).path(site.dir);
         site.fs.create(&path).map_err(|e| Error::io("create", &path, e))?;
@@ -379,8 +390,8 @@ impl Recovered {
         Ok(())
     }
 
-    /// Removes the spares that have a header. See [`drop_spares`](Self::drop_spares): the boot id does not prove that no
-    /// name was lost.
+    /// Removes the preallocated files that already have a segment header. An unchanged boot ID does not prove that no
+    /// rename was lost; see [`drop_spares`](Self::drop_spares) for the danger.
     fn drop_used_spares(&mut self, site: Site<'_>) -> Result<()> {
         for number in std::mem::take(&mut self.spares) {
             let path = FileName::Spare(number).path(site.dir);
@@ -395,8 +406,10 @@ impl Recovered {
         Ok(())
     }
 
-    /// A spare may be a segment that lost its name to the power cut, with frames in it: were it used again, another
-    /// power cut could keep the name that it gets and lose the header that makes those frames void.
+    /// Removes all preallocated files.
+    ///
+    /// After a power failure, such a file may be a segment with frames whose rename was lost. If the file were reused,
+    /// a second power failure could keep its new name but lose the new header that invalidates the old frames.
     fn drop_spares(&mut self, site: Site<'_>) -> Result<()> {
         for number in self.spares.drain(..) {
             let path = FileName::Spare(number).path(site.dir);
@@ -405,10 +418,10 @@ impl Recovered {
         Ok(())
     }
 
-    /// What was found is durable from now on, and noted as that, before the first of it is read.
+    /// Fsyncs the recovered log and advances the recovery point in the control file, before any record is read.
     fn settle(&mut self, site: Site<'_>, before: Control, boot_id: u128) -> Result<()> {
         if let Err(error) = self.sync(site, before.recovery_point.segment) {
-            // For the next open: it must not believe the page cache.
+            // Mark the log as failed, so that the next open does not trust the page cache.
             let _ = self.checkpoint.write(&Control { left: Left::Fenced, ..before });
             return Err(error);
         }
@@ -421,7 +434,7 @@ impl Recovered {
         Ok(())
     }
 
-    /// Syncs the segments from `from` on, and the names.
+    /// Fsyncs the segments with a base offset of at least `from`, and then the directory.
     fn sync(&self, site: Site<'_>, from: Offset) -> Result<()> {
         for base in self.bases.iter().filter(|base| **base >= from) {
             let path = FileName::Segment(*base).path(site.dir);
@@ -434,16 +447,18 @@ impl Recovered {
         sync_dir(site)
     }
 
-    /// Cuts everything behind the last good frame: all but the first `keep` segments, and the rest of the last one. The
-    /// caller syncs that one. If the bytes stayed, a power cut could bring them back behind frames that are appended now.
+    /// Truncates the log after the last valid frame: removes all but the first `keep` segments and clears the rest of
+    /// the last one. The caller must fsync that segment.
+    ///
+    /// If the old bytes remained, a power failure could make them reappear after newly appended frames.
     fn truncate(&mut self, site: Site<'_>, keep: usize, reason: Option<&'static str>) -> Result<()> {
         let Site { fs, dir, owner, quarantine, min_free, .. } = site;
         let mut truncation = Truncation { fs, dir, owner, quarantine, min_free, saved: Vec::new() };
         let before = self.bases.len();
-        // From the end, so that an interruption leaves no gap that looks like a log.
+        // Remove the last segment first, so that an interruption leaves no gap in the log.
         self.bases.drain(keep..).rev().try_for_each(|base| truncation.remove_segment(base))?;
         let had_bytes = self.tail.as_mut().map_or(Ok(false), |tail| truncation.clear_tail(tail))?;
-        // An empty segment cannot be sealed: the next one would have its name.
+        // An empty segment cannot be sealed, because the next segment would have the same file name.
         if let Some(empty) = self.tail.take_if(|tail| tail.is_frozen && tail.end_offset == tail.header.base_offset) {
             truncation.saved.pop_if(|saved| saved.path == FileName::Segment(empty.end_offset).path(dir));
             truncation.remove_segment(empty.end_offset)?;
@@ -468,42 +483,42 @@ impl Recovered {
     }
 }
 
-/// The walk over the segments from the recovery point to the end of the log.
+/// A scan of the segments from the recovery point to the end of the log.
 struct LogWalk<'a> {
     site: Site<'a>,
     ended: Ended,
-    /// The control file says where the log ends.
+    /// Whether the log was closed cleanly, so that the control file gives its end.
     is_clean: bool,
-    /// There was no usable control file, so nobody knows how much of the last segment was synced.
+    /// Whether the control file was unusable, so that the synced length of the last segment is unknown.
     is_rebuilt: bool,
     bases: &'a [Offset],
     end: RecoveryPoint,
     tail: Option<Tail>,
-    /// How many of the segments belong to the log.
+    /// The number of segments that belong to the log. Later ones are truncated.
     keep: usize,
-    /// What was wrong with the first frame that does not count.
+    /// The reason why the frame at the end of the scan is invalid.
     reason: Option<&'static str>,
     skipped: Vec<Damage>,
     corrupt: Vec<Damage>,
 }
 
-/// More offsets than any segment holds. Where the last segment cannot be read nobody knows how many it had; the log
-/// then goes on behind all that there could have been, so that no offset is ever given twice.
+/// An upper bound on the number of offsets in one segment. If the last segment is unreadable, its record count is
+/// unknown. The log then skips this many offsets, so that no offset is assigned twice.
 pub(crate) const OFFSETS_MAX: u64 = SEGMENT_BYTES_MAX;
 
-/// A segment's file and what its first page says.
+/// An open segment file and its header.
 type Opened = (Arc<dyn File>, Header);
 
-/// Why the walk through one segment stopped.
+/// The reason why the scan of one segment stopped.
 enum Stop {
     /// The segment is sealed, or full.
     Sealed,
-    /// No whole frame follows.
+    /// The next frame is missing or invalid, for the given reason.
     Broken(&'static str),
 }
 
 impl<'a> LogWalk<'a> {
-    /// Walks the log from `start` to its end. No file is changed.
+    /// Scans the log from `start` to its end without modifying any segment.
     fn through(
         site: Site<'a>,
         ended: Ended,
@@ -511,8 +526,9 @@ impl<'a> LogWalk<'a> {
         start: RecoveryPoint,
         is_rebuilt: bool,
     ) -> Result<Self> {
-        // What a failed sync left in the cache is not on the disk and never will be; after a restart of the machine it may
-        // be an earlier recovery's. It costs a walk that reads from the disk; what waits to be written stays.
+        // Drop the page cache, because pages whose fsync failed look valid but will never reach the disk. After a
+        // reboot, an earlier recovery attempt may have left such pages. The scan then reads from disk. Dirty pages are
+        // not dropped.
         if matches!(ended, Ended::Fenced | Ended::MachineDied) && !seeded_bug!("cache_believed") {
             for base in bases.iter().filter(|base| **base >= start.segment) {
                 let path = FileName::Segment(*base).path(site.dir);
@@ -539,7 +555,7 @@ impl<'a> LogWalk<'a> {
         walk.run().map(|()| walk)
     }
 
-    /// Tells whether a segment or a valid batch lies behind the end. The death of a process alone leaves neither.
+    /// Returns whether a segment or a valid batch follows the end of the log. A process crash alone leaves neither.
     fn has_lost_writes(&self) -> Result<bool> {
         if self.keep < self.bases.len() {
             return Ok(true);
@@ -564,8 +580,8 @@ impl<'a> LogWalk<'a> {
                 Err(reason) => return self.without_header(at, reason),
             };
             if let Some(compacted) = header.compacted {
-                // It was on the disk before it got its name: there is nothing to find, and never a tail to cut. What
-                // is not whole in it is said when it is read.
+                // A compacted segment was fsynced before it was renamed, so it has no torn tail and needs no scan.
+                // Readers detect and report any corruption in it.
                 self.end.offset = self.end.offset.max(compacted.end_offset);
                 self.end.position = header.bytes;
                 if is_last {
@@ -579,7 +595,7 @@ impl<'a> LogWalk<'a> {
                 if is_last && self.take_closed(&file, header)? {
                     return Ok(());
                 }
-                // Then the control file is an old one that the disk has brought back.
+                // Data follows the recorded end, so the control file is an outdated version.
                 self.ended = Ended::MachineDied;
             }
             match self.segment(&*file, &header)? {
@@ -587,7 +603,7 @@ impl<'a> LogWalk<'a> {
                 Stop::Sealed if self.bases[at + 1] == self.end.offset => at += 1,
                 Stop::Sealed => return self.stop_at(at, file, header, "the segments behind it do not follow"),
                 Stop::Broken(reason) if self.is_corrupt(&*file, &header)? => match self.next_whole(&*file, &header)? {
-                    // Not a tail: what was written after it is there.
+                    // A valid batch follows, so this is corruption and not a torn tail.
                     Some((position, offset)) => {
                         self.leave_corrupt(offset, reason)?;
                         self.end.position = position;
@@ -603,7 +619,8 @@ impl<'a> LogWalk<'a> {
         }
     }
 
-    /// The segment before this one is whole; where this one does not follow it something is missing.
+    /// Moves on to the segment at index `at` after an intact one. Reports corruption if offsets are missing between
+    /// them.
     fn go_on_at(&mut self, at: usize) -> Result<()> {
         if self.bases[at] == self.end.offset {
             return Ok(());
@@ -611,7 +628,7 @@ impl<'a> LogWalk<'a> {
         self.damage(self.end.position, self.bases[at], "the segments do not follow each other")
     }
 
-    /// The next whole batch behind a broken one: its place and first offset.
+    /// Returns the byte position and base offset of the next valid batch after the invalid frame.
     fn next_whole(&self, file: &dyn File, header: &Header) -> Result<Option<(u64, Offset)>> {
         let next = Window::new(file, header).next_whole(self.end.position, self.end.offset);
         next.map_err(|e| self.unreadable(header, e))
@@ -621,7 +638,7 @@ impl<'a> LogWalk<'a> {
         Error::io("read", FileName::Segment(header.base_offset).path(self.site.dir), error)
     }
 
-    /// Tells whether the invalid frame at the end of the walk is corrupt, and not the result of a lost write.
+    /// Returns whether the invalid frame at the end of the scan is corrupt, as opposed to the result of a lost write.
     fn is_corrupt(&self, file: &dyn File, header: &Header) -> Result<bool> {
         if self.ended != Ended::ProcessDied {
             return Ok(false);
@@ -630,8 +647,8 @@ impl<'a> LogWalk<'a> {
         Ok(!is_unwritten.map_err(|e| self.unreadable(header, e))?)
     }
 
-    /// Goes on behind corrupt frames that reach up to `to`. The end of the log can still be found, so even
-    /// [`OnDamage::Refuse`] lets the partition open: it stops the readers that come to them.
+    /// Records a corrupt range that ends at offset `to` and continues after it. The end of the log can still be found,
+    /// so the partition opens even under [`OnCorruption::Refuse`]. Readers that reach the range then get an error.
     fn leave_corrupt(&mut self, to: Offset, reason: &'static str) -> Result<()> {
         if to > self.end.offset {
             match self.damage(self.end.position, to, reason) {
@@ -658,14 +675,15 @@ impl<'a> LogWalk<'a> {
         }
     }
 
-    /// A partition that was there before has neither a control file nor a segment.
+    /// Handles an existing partition that has neither a control file nor a segment.
     fn nothing(&mut self) -> Result<()> {
         self.damage(0, OFFSETS_MAX, "the partition's files are missing")?;
         self.end = RecoveryPoint { offset: OFFSETS_MAX, segment: OFFSETS_MAX, position: FIRST_FRAME };
         Ok(())
     }
 
-    /// The recovery point lies in a segment that is not there: fine if it was never begun.
+    /// Handles a recovery point whose segment file is missing. That is corruption unless the segment held no synced
+    /// data.
     fn without_segment(&mut self) -> Result<()> {
         let RecoveryPoint { offset, segment, position } = self.end;
         let next = self.bases.iter().copied().find(|base| *base > segment);
@@ -687,7 +705,8 @@ impl<'a> LogWalk<'a> {
         }
     }
 
-    /// A segment that does not begin as one: after a power cut, one that was never synced.
+    /// Handles a segment with an invalid header. After a power failure, this is normal for a segment that was never
+    /// synced.
     fn without_header(&mut self, at: usize, reason: &'static str) -> Result<()> {
         let base = self.bases[at];
         let was_durable = self.is_rebuilt || self.end.segment == base && self.end.position > FIRST_FRAME;
@@ -698,7 +717,7 @@ impl<'a> LogWalk<'a> {
             return Ok(());
         }
         let next = self.bases.get(at + 1).copied();
-        // None of it can be read, also what was known to be on the disk.
+        // The whole segment is unreadable, including data that was known to be durable.
         let end = if self.is_clean { self.end.offset } else { base + OFFSETS_MAX };
         self.damage_from(base, 0, next.unwrap_or(end), reason)?;
         match next {
@@ -710,14 +729,15 @@ impl<'a> LogWalk<'a> {
         }
     }
 
-    /// Takes the recovery point for the end of the log, as after an orderly close. Returns false if a batch lies there.
+    /// Accepts the recovery point as the end of a cleanly closed log. Returns `false` if a batch is stored at that
+    /// position.
     fn take_closed(&mut self, file: &Arc<dyn File>, header: Header) -> Result<bool> {
         let RecoveryPoint { offset, position, .. } = self.end;
         let is_full = position + HEAD_LEN > header.bytes;
         let frame = (!is_full).then(|| Window::new(&**file, &header).span(position)).transpose();
         match frame.map_err(|e| self.unreadable(&header, e))? {
             Some(Ok(Some(_))) => return Ok(false),
-            // Old frames may lie behind a pad, so nothing is appended over one.
+            // Old frames may follow a pad frame, so never append over one.
             Some(Ok(None)) => {}
             _ if position >= header.bytes => {}
             _ => {
@@ -738,7 +758,7 @@ impl<'a> LogWalk<'a> {
         Ok(())
     }
 
-    /// Walks the frames of one segment from `self.end` on.
+    /// Scans the frames of one segment, starting at `self.end`.
     fn segment(&mut self, file: &dyn File, header: &Header) -> Result<Stop> {
         let mut window = Window::new(file, header);
         loop {
@@ -761,7 +781,7 @@ impl<'a> LogWalk<'a> {
         }
     }
 
-    /// Meets damage as the broker was told to.
+    /// Applies the corruption policy to the offsets from the end of the scan up to `to`.
     fn damage(&mut self, position: u64, to: Offset, reason: &'static str) -> Result<()> {
         self.damage_from(self.end.offset, position, to, reason)
     }

@@ -1,6 +1,6 @@
-//! A segment's file read in large pieces, frame by frame: for those who must not trust it.
+//! Buffered frame scanner for segment files that may be corrupt.
 //!
-//! It reads with `read_at`, not through the map: a bad sector is then an error, not a signal.
+//! The scanner reads with `read_at` instead of the memory map, so that a bad sector causes an I/O error and not SIGBUS.
 
 use std::io;
 use std::ops::{ControlFlow, Range};
@@ -16,7 +16,7 @@ const SECTOR: u64 = 512;
 /// The unit in which a file system allocates, on most machines.
 const PAGE: u64 = 4096;
 
-/// The part of a segment that is in memory.
+/// Reads the frames of a segment file through a buffer.
 pub(crate) struct Window<'a> {
     file: &'a dyn File,
     header: &'a Header,
@@ -31,7 +31,7 @@ impl<'a> Window<'a> {
         Self { file, header, bytes: Vec::new(), start: 0 }
     }
 
-    /// The frame at `position`, or what is wrong with it.
+    /// Returns the frame at `position`, or the reason why it is invalid.
     pub(crate) fn frame(&mut self, position: u64) -> io::Result<Result<Frame<'_>, &'static str>> {
         let place = Place { generation: self.header.generation, position };
         self.load(position, HEAD_LEN)?;
@@ -43,7 +43,8 @@ impl<'a> Window<'a> {
         Ok(frame::decode(place, self.rest(position)))
     }
 
-    /// What the frame at `position` spans, and its end; `None` for a pad.
+    /// Returns the offsets and end position of the batch at `position`, `None` for a pad frame, or the reason why the
+    /// frame is invalid.
     pub(crate) fn span(&mut self, position: u64) -> io::Result<Result<Option<(Span, u64)>, &'static str>> {
         Ok(self.frame(position)?.map(|frame| match frame {
             Frame::Pad => None,
@@ -51,7 +52,8 @@ impl<'a> Window<'a> {
         }))
     }
 
-    /// The next whole batch behind a broken one, of records behind `offset`: its place and first offset.
+    /// Finds the first valid batch after the invalid frame at `broken` whose base offset is greater than `offset`.
+    /// Returns the batch's byte position and base offset.
     pub(crate) fn next_whole(&mut self, broken: u64, offset: Offset) -> io::Result<Option<(u64, Offset)>> {
         let mut from = broken + frame::ALIGN;
         while let Some((frame, span)) = self.next_batch(from)? {
@@ -63,7 +65,8 @@ impl<'a> Window<'a> {
         Ok(None)
     }
 
-    /// Returns the offsets from the first to the last valid batch at or behind `position`, if there is one.
+    /// Returns the offset range from the first to the last valid batch at or after `position`, or `None` if there is no
+    /// valid batch.
     pub(crate) fn valid_offsets(&mut self, mut position: u64) -> io::Result<Option<Range<Offset>>> {
         let mut offsets: Option<Range<Offset>> = None;
         while let Some((frame, span)) = self.next_batch(position)? {
@@ -73,7 +76,7 @@ impl<'a> Window<'a> {
         Ok(offsets)
     }
 
-    /// Tells whether the invalid frame at `position` looks like a write that never reached the disk.
+    /// Returns whether the invalid frame at `position` looks like a write that never reached the disk.
     ///
     /// Segments begin as zeros, so a lost write leaves a zeroed commit word or a zeroed sector. A frame with neither
     /// was written and has been corrupted since.
@@ -92,7 +95,7 @@ impl<'a> Window<'a> {
         Ok(bytes.chunks(SECTOR as usize).any(is_zeros))
     }
 
-    /// Finds the first valid batch at or behind `position`, and returns the bytes of its frame and its offsets.
+    /// Finds the first valid batch at or after `position`, and returns the byte range of its frame and its offsets.
     fn next_batch(&mut self, mut position: u64) -> io::Result<Option<(Range<u64>, Span)>> {
         while position + HEAD_LEN <= self.header.bytes {
             if let Ok(Some((span, end))) = self.span(position)? {
@@ -102,7 +105,7 @@ impl<'a> Window<'a> {
             if rest.len() < HEAD_LEN as usize {
                 break; // the file is shorter than its header says
             }
-            // Most of a segment is a hole, which is not searched word by word.
+            // The unused part of a segment is usually a large run of zeros. Skip it instead of searching word by word.
             let is_blank = position.is_multiple_of(PAGE) && rest.get(..PAGE as usize).is_some_and(is_zeros);
             position += frame::ALIGN;
             if is_blank {
@@ -117,7 +120,7 @@ impl<'a> Window<'a> {
         &self.bytes[(position - self.start) as usize..]
     }
 
-    /// Sees to it that `len` bytes from `position` on are there, as far as the file has them.
+    /// Loads `len` bytes starting at `position` into the buffer, or as many as the file contains.
     fn load(&mut self, position: u64, len: u64) -> io::Result<()> {
         let have = self.start..self.start + self.bytes.len() as u64;
         let end = (position + len).min(self.header.bytes);
@@ -143,7 +146,7 @@ impl<'a> Window<'a> {
     }
 }
 
-/// Whether a range holds anything but zeros.
+/// Returns whether a byte range of the file contains any non-zero byte.
 pub(crate) fn has_bytes(file: &dyn File, position: u64, end: u64) -> io::Result<bool> {
     Ok(first_data(file, position..end)?.is_some())
 }
@@ -170,7 +173,8 @@ fn first_data(file: &dyn File, range: Range<u64>) -> io::Result<Option<u64>> {
     Ok(first)
 }
 
-/// Visits each page, cut to the range, that holds anything but zeros. Holes are not read where the system knows them.
+/// Calls `visit` for each page that contains a non-zero byte, clipped to the range. Skips holes of a sparse file
+/// without reading them if the OS can report them.
 fn for_each_data_page(
     file: &dyn File,
     Range { start: mut position, end }: Range<u64>,

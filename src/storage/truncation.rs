@@ -1,8 +1,9 @@
 //! Truncation of a log after a crash, without destroying a valid batch and without needing disk space (F-17).
 //!
-//! Behind the recovery point, a lost write and a corrupted one can look the same. So valid batches behind a bad frame
-//! leave the log, but are copied to `quarantine/` first. If the copy fails, usually because the disk is full, they stay
-//! in the partition's directory: a whole segment is renamed, and the last one is [frozen](Tail::is_frozen).
+//! After the recovery point, a lost write and a corrupted write can look the same. Valid batches that follow an invalid
+//! frame are therefore copied to `quarantine/` before they are removed from the log. If the copy fails, usually because
+//! the disk is full, they stay in the partition's directory: a whole segment is renamed, and the last segment is
+//! [frozen](Tail::is_frozen).
 
 use std::io;
 use std::ops::Range;
@@ -21,18 +22,19 @@ use crate::storage::segment::writer::Tail;
 
 /// Batches that recovery removed from the end of a log although they may be valid, and the file that still has them.
 ///
-/// They lay behind a bad frame, in a part of the log that was not known to be synced. The broker never reads or deletes
-/// a copy in `quarantine/`.
+/// The batches followed an invalid frame, in a part of the log that was not known to be fsynced. The broker never reads
+/// or deletes a copy in `quarantine/`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct QuarantinedTail {
-    /// The file. It has the layout of a segment, with each batch at its original position.
+    /// The file that contains the batches. It has the layout of a segment, with each batch at its original position.
     pub path: PathBuf,
     /// The offsets from the first valid batch to the end of the last. `None` if the segment's header is corrupt, so that
     /// its batches cannot be checked.
     pub offsets: Option<Range<Offset>>,
-    /// Whether `path` is a copy in `quarantine/`. If no copy could be made, it is the original in the partition's
-    /// directory. That goes with the topic, or with retention if it is still a segment of the log.
+    /// Whether `path` is a copy in `quarantine/`. If no copy could be made, `path` is the original file in the
+    /// partition's directory. The original is deleted with the topic, or by retention if it is still a segment of the
+    /// log.
     pub is_copy: bool,
 }
 
@@ -45,12 +47,12 @@ pub(crate) struct Truncation<'a> {
     pub(crate) quarantine: &'a Quarantine,
     /// Bytes that a copy must leave free on the file system.
     pub(crate) min_free: u64,
-    /// What has been saved so far.
+    /// The batches that have been saved so far.
     pub(crate) saved: Vec<QuarantinedTail>,
 }
 
 impl Truncation<'_> {
-    /// Takes a whole segment out of the log. The caller syncs the directory.
+    /// Removes a whole segment from the log, saving any valid batches. The caller must fsync the directory.
     pub(crate) fn remove_segment(&mut self, base: Offset) -> Result<()> {
         let (fs, path) = (self.fs, FileName::Segment(base).path(self.dir));
         let mut remove = || {
@@ -78,8 +80,8 @@ impl Truncation<'_> {
         remove().map_err(|e| Error::io("remove", &path, e))
     }
 
-    /// Zeroes what lies behind the last frame of the log, or freezes the segment if it cannot. Returns whether anything
-    /// lay there. The caller syncs the file.
+    /// Zeroes the bytes after the last frame of the log, or freezes the segment if that is not possible. Returns
+    /// whether any non-zero bytes were there. The caller must fsync the file.
     ///
     /// Only pages that hold data are touched: zeroing the holes of a sparse file may allocate them.
     pub(crate) fn clear_tail(&mut self, tail: &mut Tail) -> Result<bool> {
@@ -103,7 +105,7 @@ impl Truncation<'_> {
         Ok(true)
     }
 
-    /// Copies a segment from `position` on to the quarantine. Returns whether the copy is on the disk.
+    /// Copies a segment from `position` onwards to the quarantine. Returns whether the copy is durable.
     fn copy(&mut self, file: &dyn File, path: &Path, position: u64, offsets: Option<Range<Offset>>) -> bool {
         if seeded_bug!("recovery_destroys_valid_batches") {
             return true;

@@ -1,20 +1,25 @@
-//! A table that is kept as a log: an internal topic whose latest record of a key counts, read into memory when it is
-//! opened, and written anew once most of it is old. So opening does not depend on how often something was noted (F-16).
+//! The changelog: an internal topic that persists an in-memory table. The latest record of each key wins.
 //!
-//! The table itself is its owner's, behind a lock of the owner's. Three rules make log and table tell the same:
+//! The changelog is replayed into memory when it is opened, and rewritten once most of its records are obsolete. The
+//! time to open it therefore does not depend on the number of past changes (F-16).
 //!
-//! - J-1: a change is appended under the lock under which it is made in the table. So the log has the changes of a key
-//!   in their order.
-//! - J-2: a rewrite copies portion by portion, each read and appended under that lock. What a copy says holds at its
-//!   place in the log, and what comes later lies behind it.
-//! - J-3: what lies before the first copy is let go of when the last one is on the disk, and not before.
+//! The table belongs to the changelog's owner, which protects it with its own lock. Three rules keep the log and the
+//! table consistent:
 //!
-//! Between two portions, and while a rewrite waits for the disk, changes go on.
+//! - CHANGELOG-1: a change is appended while holding the lock under which it is applied to the table. The log therefore
+//!   has the changes of each key in order.
+//! - CHANGELOG-2: a rewrite copies the table in chunks, each read and appended under that lock. Each copy is current at
+//!   its position in the log, and later changes follow it.
+//! - CHANGELOG-3: the records before the first chunk are deleted only after the last chunk is durable.
 //!
-//! Where other hosts have the log too, one of them keeps the table, by a [`claim`] on the log. What is appended there
-//! is on its way, and counts for those who wait once a majority has it. The others may [follow](Journal::follow). Or all of
-//! them follow, and whoever has something to note does so [right behind](Journal::append_at) what it has read: J-1 holds
-//! since nothing comes in between.
+//! Changes can continue between chunks and while a rewrite waits for the disk.
+//!
+//! A replicated changelog works in one of two modes:
+//!
+//! - One node is the writer and holds a [writer fence](writer_fence). Its appends are asynchronous, and take effect for
+//!   waiting callers once a quorum has them. The other nodes may [follow](Changelog::follow).
+//! - All nodes follow, and any of them can [append conditionally](Changelog::append_at) at the offset up to which it
+//!   has read. CHANGELOG-1 holds because the append fails if another change came first.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -38,17 +43,17 @@ use crate::log::{Cursor, Fetched, Log};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, Deadline};
 
-/// Small segments: the log is short, and is let go of segment by segment.
+/// The segment size. It is small because the log is short and its space is freed one segment at a time.
 const SEGMENT_BYTES: u64 = 1 << 20;
-/// About the size of a batch: changes beyond it begin another.
+/// The approximate maximum batch size in bytes. Further changes start a new batch.
 const BATCH_BYTES: usize = 64 << 10;
-/// Records in the log, beyond four times the table, after which the table is written anew for the first time. Twice as
-/// many the next time, and so on to the most: what is noted often would else wait for the disk all the time.
+/// The first rewrite happens when the log has this many records more than four times the table's size. The allowance
+/// doubles after each rewrite, up to `RECORDS_SPARE_MAX`, so that a busy table does not constantly wait for the disk.
 const RECORDS_SPARE: u64 = 4096;
-/// About 8 MiB, read in some 10 ms.
+/// The maximum allowance of extra records before a rewrite: about 8 MiB, which takes about 10 ms to replay.
 const RECORDS_SPARE_MAX: u64 = 64 << 10;
 
-/// The log of one table.
+/// The changelog of one table.
 #[derive(Debug)]
 pub(crate) struct Journal {
     /// Keeps the topic open.
@@ -56,49 +61,51 @@ pub(crate) struct Journal {
     partition: Arc<Partition>,
     role: Role,
     clock: Clock,
-    /// Empty, but for its buffer. Held during an append, as the table's lock is; the pen is taken under it.
+    /// A reusable batch buffer. Locked during an append, inside the table's lock and outside the partition's append
+    /// lock.
     builder: Mutex<BatchBuilder>,
-    /// Guards only itself; nothing is taken under it.
+    /// Record counts for scheduling rewrites. No other lock is taken while this one is held.
     count: Mutex<Count>,
 }
 
-/// What this host has to do with the log.
+/// This node's role for a changelog.
 #[derive(Debug)]
 enum Role {
-    /// No other has it.
+    /// The changelog is not replicated.
     Alone,
-    /// It writes for all.
+    /// This node is the only writer of a replicated changelog.
     Keeper(Claim),
-    /// Another does; up to here this one has read. Held while it reads on.
+    /// This node follows the changelog and has read up to this offset. The mutex is held while it reads.
     Follower(Mutex<Offset>),
 }
 
-/// How full the log is.
+/// Counters that determine when the changelog is rewritten.
 #[derive(Debug)]
 struct Count {
-    /// Records since the first one of the last rewrite.
+    /// The number of records since the start of the last rewrite.
     records: u64,
-    /// So many there may be beyond four times the table.
+    /// The number of records allowed in addition to four times the table's size.
     spare: u64,
     is_rewriting: bool,
-    /// So many records there are to be before it is tried again: the last rewrite has failed.
+    /// After a failed rewrite, the record count to exceed before the next attempt.
     retry_at: u64,
 }
 
-/// What a follower was told.
+/// The kind of replay with which a follower caught up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum CaughtUp {
-    /// All that was noted since.
+    /// All records since the follower's previous position were replayed.
     Gapless,
-    /// Some of it was let go of before. The log has told everything that holds: what it has not is no more.
+    /// The log was truncated past the follower's position, so the full state was replayed. Keys that did not appear
+    /// have been deleted.
     Anew,
 }
 
-/// What is noted under a key from now on.
+/// An update or deletion of one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Change {
     pub(crate) key: Vec<u8>,
-    /// `None`: nothing any more.
+    /// The new value, or `None` to delete the key.
     pub(crate) value: Option<Vec<u8>>,
 }
 
@@ -111,19 +118,19 @@ impl Change {
     }
 }
 
-/// Why a record cannot be read into the table.
+/// The reason why a changelog record cannot be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Strange {
-    /// Nothing that was ever written.
+    /// The record is not valid in any known format.
     Malformed(&'static str),
-    /// Written by a later release.
+    /// The record was written by a later release.
     Version { found: u16, supported: u16 },
 }
 
-/// What stands behind the version in something that was noted.
+/// Checks the version prefix of a key or value and returns a reader for the remaining bytes.
 ///
 /// # Errors
-/// [`Strange::Version`] for one that is not `supported`, `malformed` where there is none.
+/// [`RecordDecodeError::Version`] if the version is not `supported`, or `malformed` if the prefix is missing.
 pub(crate) fn after_version(bytes: &[u8], supported: u16, malformed: Strange) -> Result<ByteReader<'_>, Strange> {
     let mut reader = ByteReader::new(bytes);
     match reader.u16().ok_or(malformed)? {
@@ -133,16 +140,16 @@ pub(crate) fn after_version(bytes: &[u8], supported: u16, malformed: Strange) ->
 }
 
 impl Journal {
-    /// Whether there is such a topic. One that is not there is made by [`open`](Self::open).
+    /// Returns whether the changelog topic exists. [`open`](Self::open) creates it if necessary.
     pub(crate) fn exists(registry: &Registry, name: &str) -> bool {
         TopicName::new(name).is_ok_and(|name| registry.home().meta.find(&name).is_some())
     }
 
-    /// Opens the topic, or makes it, and tells every key and value in the order of their noting.
+    /// Opens or creates the changelog as its writer, and calls `each` with every key and value in log order.
     ///
     /// # Errors
-    /// As a topic's opening; [`Error::Damaged`] and [`Error::UnsupportedVersion`] for a record that is
-    /// [`Strange`].
+    /// Any error from opening the topic. [`Error::Damaged`] or [`Error::UnsupportedVersion`] if `each` returns a
+    /// [`RecordDecodeError`].
     pub(crate) fn open(
         registry: &Registry,
         name: &str,
@@ -151,10 +158,10 @@ impl Journal {
         Self::take_up(registry, Self::make(registry, name)?, true, each)
     }
 
-    /// Makes the topic, unless it is there.
+    /// Opens the changelog topic, creating it if it does not exist.
     ///
     /// # Errors
-    /// As a topic's opening.
+    /// Any error from opening or creating the topic.
     pub(crate) fn make(registry: &Registry, name: &str) -> Result<Topic> {
         let config = TopicConfig {
             segment_bytes: SEGMENT_BYTES,
@@ -165,10 +172,11 @@ impl Journal {
         registry.topic(&TopicName::new(name)?, Want::OpenOrCreate, &config)
     }
 
-    /// Reads what other hosts note, as far as it is here. Nothing can be noted but [behind](Self::append_at) all of it.
+    /// Opens the changelog as a follower and replays the records that this node has. A follower can write only with
+    /// [`append_at`](Self::append_at).
     ///
     /// # Errors
-    /// As [`open`](Self::open), and [`Error::UnknownTopic`]: it is not made.
+    /// The errors of [`open`](Self::open), and [`Error::UnknownTopic`] if the topic does not exist.
     pub(crate) fn follow(
         registry: &Registry,
         name: &str,
@@ -179,7 +187,7 @@ impl Journal {
         Self::take_up(registry, topic, false, each)
     }
 
-    /// Tells all that is in the topic, to the one who keeps the table or to one who follows.
+    /// Replays the whole topic through `each`, as the writer if `keeps` is set and as a follower otherwise.
     fn take_up(
         registry: &Registry,
         topic: Topic,
@@ -187,9 +195,9 @@ impl Journal {
         mut each: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), Strange>,
     ) -> Result<Self> {
         let partition = Arc::clone(topic.partition(0)?);
-        // First the claim, then all there is.
+        // Fence earlier writers before reading, so that the replay misses none of their records.
         let claim = (keeps && partition.is_replicated()).then(|| Claim::new(&partition)).transpose()?;
-        // A follower may be a task, and comes again.
+        // A follower does not wait for repair: it may run in an async task, and it retries later.
         let patience = if keeps { REPAIR_WAIT } else { Duration::ZERO };
         let (records, end) = read(partition.log(), partition.log().start(), patience, &mut each)?;
         let role = match claim {
@@ -202,10 +210,10 @@ impl Journal {
         Ok(Self { _topic: topic, partition, role, clock, builder, count })
     }
 
-    /// Tells a follower what was noted since. Call it under the table's lock.
+    /// Calls `each` for the records that a follower has not read yet. The caller must hold the table's lock.
     ///
     /// # Errors
-    /// As [`open`](Self::open): it is told again then.
+    /// The errors of [`open`](Self::open). The next call replays the same records again.
     pub(crate) fn catch_up(
         &self,
         mut each: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), Strange>,
@@ -220,12 +228,12 @@ impl Journal {
         Ok(caught_up)
     }
 
-    /// Up to where a follower has read.
+    /// Returns the offset up to which a follower has read, or the end offset for a writer.
     pub(crate) fn read_to(&self) -> Offset {
         if let Role::Follower(read_to) = &self.role { *read_to.lock() } else { self.end() }
     }
 
-    /// Waits until what other hosts have noted before `end` is here.
+    /// Blocks until this node's replica contains all records before `end`.
     ///
     /// # Errors
     /// [`Error::Timeout`].
@@ -233,43 +241,46 @@ impl Journal {
         self.partition.when_here(end, 0).map(drop)
     }
 
-    /// Whether there is something to [catch up](Self::catch_up) with.
+    /// Returns whether a follower has records to [catch up](Self::catch_up) on.
     pub(crate) fn is_behind(&self) -> bool {
         matches!(&self.role, Role::Follower(read_to) if *read_to.lock() < self.log().end())
     }
 
-    /// Whether another host keeps the table.
+    /// Returns whether this node is a follower of the changelog.
     pub(crate) fn follows(&self) -> bool {
         matches!(self.role, Role::Follower(_))
     }
 
-    /// Appends changes and returns the end to be [synced](Self::sync_to). Call it under the table's lock (J-1).
+    /// Appends changes and returns the end offset to pass to [`sync_to`](Self::sync_to). The caller must hold the
+    /// table's lock (CHANGELOG-1).
     ///
-    /// Changes that fit into 64 KiB are one batch: a crash takes all of them or none. Without any it returns the log's
-    /// end.
+    /// Changes that fit into 64 KiB form one batch, which a crash keeps or loses as a whole. With no changes, this
+    /// returns the current end offset.
     ///
     /// # Errors
-    /// As an append. What is not one batch may be in the log in part then.
+    /// Any append error. If the changes span several batches, some of them may already be in the log.
     pub(crate) fn append(&self, changes: impl IntoIterator<Item = Change>) -> Result<Offset> {
         self.append_where(None, changes)
     }
 
-    /// Appends a follower's changes where it has [read to](Self::read_to), and nowhere else: so they follow from all that
-    /// was noted before. Waits until most hosts have them, and this one. Without the table's lock: others are to hear
-    /// meanwhile what is noted.
+    /// Appends a follower's changes only if the log still ends at `at`, the offset that the follower has [read
+    /// to](Self::read_to). The changes are therefore based on all earlier ones.
+    ///
+    /// Blocks until a quorum and this node have the changes. Call this without the table's lock, so that other threads
+    /// can catch up meanwhile.
     ///
     /// # Errors
-    /// [`Error::UnexpectedOffset`] if another host was faster; otherwise as [`append`](Self::append), and
-    /// [`Error::Timeout`] without a majority: they may be noted yet.
+    /// [`Error::UnexpectedOffset`] if another node appended first. [`Error::Timeout`] without a quorum; the changes may
+    /// still be committed. Otherwise the errors of [`append`](Self::append).
     pub(crate) fn append_at(&self, at: Offset, changes: impl IntoIterator<Item = Change>) -> Result<Offset> {
         self.append_where(Some(at), changes)
     }
 
-    /// As [`append`](Self::append), in one decision with parcels for other logs. The changes are one batch.
+    /// Appends the changes as one batch, atomically with batches for other partitions. See [`append`](Self::append).
     ///
     /// # Errors
-    /// [`Error::InvalidRecord`] without changes, or with more than a batch beside parcels may have;
-    /// [`Error::NotCoordinator`], and as an append. Nothing is under way then.
+    /// [`Error::InvalidRecord`] if there are no changes or they exceed the size limit of an atomic commit,
+    /// [`Error::NotCoordinator`], or any append error. Nothing has been submitted in these cases.
     pub(crate) fn append_with(&self, changes: impl IntoIterator<Item = Change>, parcels: &[Parcel]) -> Result<Offset> {
         let claim =
             self.claim().ok_or_else(|| Error::NotCoordinator { what: self.partition.name().topic.to_string() })?;
@@ -288,7 +299,7 @@ impl Journal {
 
     fn append_where(&self, at: Option<Offset>, changes: impl IntoIterator<Item = Change>) -> Result<Offset> {
         let mut builder = self.builder.lock();
-        builder.clear(); // of what could not be appended
+        builder.clear(); // discard what a failed append left
         let now = self.clock.now();
         let mut end = at.unwrap_or_else(|| self.end());
         for change in changes {
@@ -315,13 +326,13 @@ impl Journal {
         Err(Error::RecordTooLarge { topic: self.partition.name().topic.to_string(), size, limit })
     }
 
-    /// Nobody waits for news of an internal topic, so nobody is told.
+    /// Appends the builder's batch. Sends no notification, because no consumer waits on an internal topic.
     fn append_batch(&self, at: Option<Offset>, builder: &mut BatchBuilder) -> Result<Offset> {
         let (count, max_timestamp) = (builder.count(), builder.max_timestamp());
         let bytes = builder.seal();
         let appending = Appending { bytes, count, max_timestamp };
         let end = match (&self.role, at) {
-            // It is counted when it is read.
+            // A follower counts these records when it reads them back.
             (Role::Follower(_), Some(at)) => {
                 let end = self.partition.append_at(at, appending)? + u64::from(count);
                 builder.clear();
@@ -338,22 +349,23 @@ impl Journal {
         Ok(end)
     }
 
-    /// Whether the log is worth being [written anew](Self::rewrite) for a table of `live` keys. Where a rewrite is under
-    /// way it is not, and where one has failed not before long.
+    /// Returns whether the log should be [rewritten](Self::rewrite) for a table with `live` keys. Returns `false`
+    /// during a rewrite and for a while after a failed one.
     pub(crate) fn is_mostly_old(&self, live: usize) -> bool {
         let count = self.count.lock();
         let limit = (count.spare + 4 * live as u64).max(count.retry_at);
         !count.is_rewriting && count.records > limit
     }
 
-    /// Writes the table anew, waits until that is on the disk, and lets go of what lies before it. Call it without the
-    /// table's lock; nothing is done if somebody else is at it.
+    /// Appends a full copy of the table, waits until the copy is durable, and deletes the older records. Call this
+    /// without the table's lock. Does nothing if another rewrite is running.
     ///
-    /// `copy_some` takes the lock, [appends](Self::append) the next portion of what the table holds then, and says
-    /// whether it was the last (J-2). Keys that are added meanwhile may be left out: their changes lie behind.
+    /// `copy_some` takes the lock, [appends](Self::append) the next chunk of the table's current content, and returns
+    /// `Break` after the last chunk (CHANGELOG-2). It may omit keys added during the rewrite, because their changes are
+    /// in the retained part of the log.
     ///
     /// # Errors
-    /// Of `copy_some`; [`Error::Fenced`] and [`Error::Io`]. The log is as good as before then, and longer.
+    /// The errors of `copy_some`, [`Error::Fenced`] or [`Error::Io`]. The log stays valid, but is longer.
     pub(crate) fn rewrite(&self, mut copy_some: impl FnMut() -> Result<ControlFlow<()>>) -> Result<()> {
         let Some(rewriting) = Rewriting::begin(self) else { return Ok(()) };
         let start = self.end();
@@ -361,9 +373,10 @@ impl Journal {
         if !seeded_bug!("journal_trims_before_sync") {
             match &self.role {
                 Role::Keeper(claim) => claim.wait(self.end())?,
-                // J-3. Not as somebody who will wait again and again: the log would write for that, and no longer store.
+                // CHANGELOG-3. Avoid `sync_to`, which would make the log expect frequent fsyncs and switch from mapped
+                // stores to `pwrite`.
                 Role::Alone => self.log().flush().reach(self.log(), self.end())?,
-                // Most hosts have it.
+                // `append_at` has already waited for a quorum.
                 Role::Follower(_) => {}
             }
         }
@@ -372,26 +385,27 @@ impl Journal {
         Ok(())
     }
 
-    /// Where the next change will lie.
+    /// Returns the offset of the next change.
     pub(crate) fn end(&self) -> Offset {
         self.claim().map_or_else(|| self.log().end(), Claim::end)
     }
 
-    /// How far somebody has to [wait](Self::sync_to) who does not care when a change is safe, for it not to be held back (J-5);
-    /// `None` where no other host has the log.
+    /// Returns the offset that a caller must [wait](Self::sync_to) for to ensure that the changes before `end` have
+    /// been submitted and are no longer queued (CHANGELOG-5). Meant for callers that do not need durability. Returns
+    /// `None` unless this node is the writer of a replicated changelog.
     pub(crate) fn backlog_before(&self, end: Offset) -> Option<Offset> {
         self.claim().map(|_| end.saturating_sub(Offset::from(writer_fence::GAP) - 1))
     }
 
-    /// Whether another host keeps the table by now: what this one knows is old, and it can note nothing more.
+    /// Returns whether this node has stopped being the writer. Its table is then stale, and appends fail.
     pub(crate) fn is_lost(&self) -> bool {
         self.claim().is_some_and(Claim::is_lost)
     }
 
-    /// Finds out whether this host still keeps the table: what it knows is old if it does not.
+    /// Confirms with a quorum that this node is still the writer. Otherwise its table is stale.
     ///
     /// # Errors
-    /// [`Error::NotCoordinator`] if another does; [`Error::Timeout`] without a majority.
+    /// [`Error::NotCoordinator`] if another node is the writer; [`Error::Timeout`] without a quorum.
     pub(crate) fn confirm(&self) -> Result<()> {
         match &self.role {
             Role::Alone => Ok(()),
@@ -404,11 +418,11 @@ impl Journal {
         if let Role::Keeper(claim) = &self.role { Some(claim) } else { None }
     }
 
-    /// Waits until everything below `end` is on the disk, or on those of most hosts.
+    /// Blocks until all records before `end` are durable: fsynced locally, or committed by a quorum in a cluster.
     ///
     /// # Errors
-    /// [`Error::Fenced`]; [`Error::NotCoordinator`] if another host has taken over meanwhile, and [`Error::Timeout`]
-    /// without a majority: then nobody knows whether it will hold.
+    /// [`Error::Fenced`] if the partition has failed. [`Error::NotCoordinator`] if another node has taken over, or
+    /// [`Error::Timeout`] without a quorum; the records may or may not be committed.
     pub(crate) fn sync_to(&self, end: Offset) -> Result<()> {
         match self.claim() {
             None => self.log().sync_to(end),
@@ -416,10 +430,10 @@ impl Journal {
         }
     }
 
-    /// As [`sync_to`](Self::sync_to), for tasks.
+    /// Waits asynchronously until all records before `end` are durable.
     ///
     /// # Errors
-    /// As [`sync_to`](Self::sync_to).
+    /// See [`sync_to`](Self::sync_to).
     pub(crate) async fn until_synced(&self, end: Offset) -> Result<()> {
         match self.claim() {
             None => until_durable(self.log(), end).await,
@@ -427,16 +441,16 @@ impl Journal {
         }
     }
 
-    /// The log itself.
+    /// Returns the underlying partition log.
     pub(crate) fn log(&self) -> &Arc<Log> {
         self.partition.log()
     }
 }
 
-/// The one rewrite that is under way.
+/// Guard for the running rewrite. Dropping it updates the counters and allows the next rewrite.
 struct Rewriting<'a> {
     journal: &'a Journal,
-    /// Records in the log when it began: those that it lets go of.
+    /// The number of records in the log when the rewrite began, all of which it deletes.
     old: u64,
     has_succeeded: bool,
 }
@@ -466,11 +480,11 @@ impl Drop for Rewriting<'_> {
     }
 }
 
-/// How long the keeper of a table waits for the repair of its log.
+/// How long the writer of a changelog waits for corrupt data in its log to be repaired.
 const REPAIR_WAIT: Duration = Duration::from_secs(30);
 
-/// Tells everything that is in the log from an offset on; how many records that was, and up to where. A replica has
-/// `patience` to repair what is damaged.
+/// Calls `each` for every record from offset `from`, and returns the record count and the end offset. On a replica,
+/// waits up to `repair_timeout` for corrupt data to be repaired.
 fn read(
     log: &Arc<Log>,
     from: Offset,

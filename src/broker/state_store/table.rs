@@ -1,10 +1,11 @@
-//! A ledger: a small table, such as that of a broker's ACLs, kept in a [journal](crate::broker::state_store::changelog) of its own.
+//! State stores: small tables, such as a broker's ACLs, each persisted in its own
+//! [changelog](crate::broker::state_store::changelog).
 //!
-//! What is changed is on the disk before anybody is told that it is done. There is no journal before there is something
-//! to be noted, and it is written anew as a whole.
+//! A change is durable before it is acknowledged. The changelog is created at the first change, and a rewrite copies
+//! the whole table at once.
 //!
-//! Where several hosts have the table any of them changes it, as what most have decided, and all hear of it
-//! from their own log.
+//! In a cluster, any node can change the table by committing to the changelog. Every node applies the changes from its
+//! own replica.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -15,58 +16,59 @@ use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::platform::sync::plain::Mutex;
 
-/// What a ledger keeps. It is looked at without the ledger.
+/// The in-memory table of a state store. Readers access it directly, without the store's lock.
 pub(crate) trait Table {
-    /// One thing that holds from here on, or does no more.
+    /// An insertion, update or deletion of one row.
     type Entry;
-    /// The internal topic.
+    /// The name of the changelog topic.
     const TOPIC: &str;
 
-    /// The entry as it is noted.
+    /// Encodes an entry as a changelog record.
     fn encode(entry: &Self::Entry) -> Change;
 
-    /// Reads what was noted.
+    /// Decodes a changelog record.
     ///
     /// # Errors
-    /// [`Strange`] for what [`encode`](Self::encode) has never made.
+    /// [`RecordDecodeError`] if the record was not produced by [`encode`](Self::encode).
     fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Self::Entry, Strange>;
 
-    /// Has entries hold, the later ones last.
+    /// Applies the entries to the table in order.
     fn apply(&self, entries: Vec<Self::Entry>);
 
-    /// Everything that holds.
+    /// Returns an entry for every row in the table.
     fn entries(&self) -> Vec<Self::Entry>;
 
-    /// How much that is.
+    /// Returns the number of rows.
     fn len(&self) -> usize;
 }
 
-/// A ledger that other hosts have too, whatever it keeps.
+/// Type-erased interface to a replicated state store.
 pub(crate) trait Shared: Send + Sync {
-    /// Has hold what was noted since, by whichever host.
+    /// Applies the changes that any node has committed since the last call.
     ///
     /// # Errors
-    /// Why it cannot be read: what held goes on to.
+    /// Any error from reading the changelog. The table is then unchanged.
     fn catch_up(&self) -> Result<()>;
 
-    /// Whether anything was ever noted.
+    /// Returns whether the store's changelog topic exists.
     fn is_begun(&self) -> bool;
 }
 
-/// A table and its journal.
+/// An in-memory table and the changelog that persists it.
 #[derive(Debug)]
 pub(crate) struct Ledger<T> {
     registry: Arc<Registry>,
     table: T,
-    /// `None` until there is something to be noted. Guards the order of log and table (J-1).
+    /// The changelog, or `None` until it exists. The mutex keeps log order and table order the same (CHANGELOG-1).
     journal: Mutex<Option<Arc<Journal>>>,
 }
 
 impl<T: Table> Ledger<T> {
-    /// Reads the journal into the table, if there is one. That of a cluster's node is read when it is one.
+    /// Replays the changelog into `table`, if the changelog exists. On a cluster node, replay is deferred until the
+    /// node has started.
     ///
     /// # Errors
-    /// As [`Journal::open`].
+    /// See [`Changelog::open`].
     pub(crate) fn open(registry: Arc<Registry>, table: T) -> Result<Self> {
         let journal = match Journal::exists(&registry, T::TOPIC) && !registry.home().is_node()? {
             true => Some(read(&registry, &table)?),
@@ -75,18 +77,19 @@ impl<T: Table> Ledger<T> {
         Ok(Self { registry, table, journal: Mutex::new(journal) })
     }
 
-    /// The table.
+    /// Returns the in-memory table.
     pub(crate) fn table(&self) -> &T {
         &self.table
     }
 
-    /// Has what `decide` says hold, at once, and waits until it is on the disk. Nobody else changes anything meanwhile, or
-    /// it is asked again.
+    /// Applies the entries that `decide` returns and blocks until they are durable. In a cluster, `decide` is called
+    /// again if another change is committed first.
     ///
     /// # Errors
-    /// Of `decide`, or as an append: nothing has changed then, unless it was more than one batch, of which a part may hold
-    /// after the next open. If only the sync failed, it holds, and may not after a power cut. In a cluster
-    /// [`Error::Timeout`] without a majority: it may hold yet.
+    /// - An error from `decide` or from the append leaves the table unchanged. If the entries spanned several batches,
+    ///   some may take effect at the next open.
+    /// - If only the fsync fails, the change is in effect but may be lost in a power failure.
+    /// - [`Error::Timeout`] if the cluster has no quorum. The change may still be committed.
     pub(crate) fn change(&self, mut decide: impl FnMut(&T) -> Result<Vec<T::Entry>>) -> Result<()> {
         self.registry.home().check_keeps()?;
         if self.registry.home().replication.get().is_some() {
@@ -107,13 +110,13 @@ impl<T: Table> Ledger<T> {
             (Arc::clone(journal), end)
         };
         if journal.is_mostly_old(self.table.len()) {
-            // A failure is met again later, and harms nothing until then.
+            // A failed rewrite is harmless and is retried later.
             let _ = self.rewrite(&journal);
         }
         journal.sync_to(end)
     }
 
-    /// The same where other hosts have the table too.
+    /// Implements [`change`](Self::change) for a cluster, using a conditional append that is retried on conflict.
     fn change_for_all(&self, mut decide: impl FnMut(&T) -> Result<Vec<T::Entry>>) -> Result<()> {
         loop {
             let (known, entries) = {
@@ -130,13 +133,13 @@ impl<T: Table> Ledger<T> {
                 continue;
             };
             match journal.append_at(read_to, entries.iter().map(T::encode)) {
-                // Another was faster, and what it has noted counts here.
+                // Another writer appended first. Wait for its records, then decide again.
                 Err(Error::UnexpectedOffset { end, .. }) => journal.wait_here(end)?,
                 appended => {
                     appended?;
                     self.read_on(&mut self.journal.lock())?;
                     if journal.is_mostly_old(self.table.len()) {
-                        // A failure is met again later, and harms nothing until then.
+                        // A failed rewrite is harmless and is retried later.
                         let _ = self.rewrite_for_all(&journal);
                     }
                     return Ok(());
@@ -157,7 +160,7 @@ impl<T: Table> Ledger<T> {
         })
     }
 
-    /// Reads what other hosts have noted since, and this one. Under the lock.
+    /// Applies the new changelog records to the table. The caller holds the changelog lock.
     fn read_on(&self, journal: &mut Option<Arc<Journal>>) -> Result<()> {
         let (mut keys, mut entries) = (BTreeSet::new(), Vec::new());
         let each = |key: &[u8], value: Option<&[u8]>| {
@@ -180,17 +183,17 @@ impl<T: Table> Ledger<T> {
             let gone = held.iter().map(|entry| T::encode(entry).key).filter(|key| !keys.contains(key));
             entries.splice(..0, gone.filter_map(|key| T::decode(&key, None).ok()).collect::<Vec<_>>());
         }
-        // A log that was only made says nothing yet.
+        // Do not call `apply` for an empty changelog: a table that never had entries differs from an emptied one.
         if journal.read_to() > 0 {
             self.table.apply(entries);
         }
         Ok(())
     }
 
-    /// Writes the journal anew, which else waits until most of it is old, and tells where it begins then.
+    /// Forces a rewrite of the changelog and returns the new log start offset.
     #[cfg(test)]
     pub(crate) fn rewrite_now(&self) -> Result<crate::common::types::Offset> {
-        let journal = self.journal.lock().clone().expect("something was noted");
+        let journal = self.journal.lock().clone().expect("the changelog exists");
         self.rewrite(&journal)?;
         Ok(journal.log().start())
     }
@@ -220,7 +223,7 @@ fn read<T: Table>(registry: &Registry, table: &T) -> Result<Arc<Journal>> {
         entries.push(T::decode(key, value)?);
         Ok(())
     })?;
-    // A log that was only made says nothing yet: to a table, no entry ever is not the same as none left.
+    // Do not call `apply` for an empty changelog: a table that never had entries differs from an emptied one.
     if journal.end() > 0 {
         table.apply(entries);
     }

@@ -1,12 +1,13 @@
-//! The claim on a journal that other hosts have too: one of them writes it, until the next one claims it.
+//! Single-writer fencing for a replicated changelog: one node writes until another node takes over.
 //!
-//! J-4: whoever claims a journal first has a gap decided, of offsets that no record will ever have, and then reads all
-//! there is. From there on each of its batches is to lie right behind the last. What an earlier claimant still has under
-//! way finds another end than it expects, since it never has as much under way as the gap is wide. So nothing comes into
-//! the log that the table of its claimant does not know.
+//! CHANGELOG-4: a new writer first commits a gap, a range of offsets without records, and then reads the whole log.
+//! Each of its batches is then appended only if it directly follows the previous one. A writer always has fewer records
+//! in flight than the gap is wide, so in-flight batches of the previous writer fail that offset check. No record can
+//! therefore enter the log without being in the current writer's table.
 //!
-//! J-5: an append never waits for other hosts. It is made under the table's lock (J-1), for which a task may be waiting in the
-//! one thread that would bring their answer. What may not be under way yet is held back, until somebody next asks the claim.
+//! CHANGELOG-5: an append never waits for other nodes. It runs under the table's lock (CHANGELOG-1), and a task may be
+//! blocked on that lock in the only thread that could deliver their response. Batches over the in-flight limit are
+//! queued, and a later call on the fence submits them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,39 +22,39 @@ use crate::log::writer::Appending;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 
-/// Offsets that a claim leaves out; fewer records are under way at a time.
+/// The number of offsets that a new writer skips. A writer keeps fewer records than this in flight.
 pub(crate) const GAP: u32 = 1 << 16;
 
-/// The right to write a journal.
+/// The exclusive right to write a replicated changelog.
 #[derive(Debug)]
 pub(crate) struct Claim {
     partition: Arc<Partition>,
-    /// Guards the order of batches.
+    /// The pending batches. The mutex keeps them in order.
     state: Mutex<State>,
 }
 
 #[derive(Debug)]
 struct State {
-    /// Behind the last batch that was given away.
+    /// The offset after the last accepted batch, including queued ones.
     end: Offset,
-    /// Up to here everything was decided.
+    /// The offset up to which all batches are committed.
     decided: Offset,
-    /// Batches that are not, each with its end.
+    /// Submitted batches that are not yet committed, each with its end offset.
     under_way: VecDeque<(Offset, Arc<Completion>)>,
-    /// Those behind them (J-5).
+    /// Batches that are queued until the in-flight limit allows them (CHANGELOG-5).
     held: VecDeque<(Offset, Load)>,
-    /// Why nothing is taken any more.
+    /// The error that ended this writer. All further appends fail with it.
     lost: Option<Error>,
 }
 
-/// What is to be decided as one.
+/// The payload of one proposal, which is committed atomically.
 #[derive(Debug)]
 enum Load {
     Batch {
         bytes: Vec<u8>,
         max_timestamp: Timestamp,
     },
-    /// The first is the journal's.
+    /// An atomic batch. The first element is the changelog's batch.
     Parcels(Vec<Parcel>),
 }
 
@@ -69,21 +70,21 @@ impl Claim {
         Ok(Self { partition: Arc::clone(partition), state: Mutex::new(state) })
     }
 
-    /// Where the next batch will lie.
+    /// Returns the offset of the next batch.
     pub(crate) fn end(&self) -> Offset {
         self.state.lock().end
     }
 
-    /// Whether somebody else has claimed the log since, as far as is known here, or a batch was lost.
+    /// Returns whether a batch has failed or, according to local state, another node has taken over as the writer.
     pub(crate) fn is_lost(&self) -> bool {
-        // Whoever has claimed it has written behind all that is from here.
+        // A new writer's gap moves the log end past everything that this node has submitted.
         self.settled(|state| state.lost.is_some() || self.partition.log().end() > state.submitted())
     }
 
-    /// Asks most hosts whether somebody else has claimed the log by now.
+    /// Confirms with a quorum that no other node has taken over as the writer.
     ///
     /// # Errors
-    /// [`Error::NotCoordinator`] if so; [`Error::Timeout`] without a majority.
+    /// [`Error::NotCoordinator`] if one has; [`Error::Timeout`] without a quorum.
     pub(crate) fn confirm(&self) -> Result<()> {
         catch_up(&[&self.partition])?;
         match self.is_lost() {
@@ -92,23 +93,24 @@ impl Claim {
         }
     }
 
-    /// Gives a batch away to be appended, and returns its end. It does not wait (J-5).
+    /// Queues a batch for appending and returns its end offset. Does not block (CHANGELOG-5).
     ///
     /// # Errors
-    /// [`Error::NotCoordinator`] once somebody else has claimed the log; why an earlier batch was lost.
+    /// [`Error::NotCoordinator`] if another node has taken over, or the error of an earlier failed batch.
     pub(crate) fn append(&self, bytes: Vec<u8>, count: u32, max_timestamp: Timestamp) -> Result<Offset> {
         self.give_away(count, Load::Batch { bytes, max_timestamp })
     }
 
-    /// The same, with parcels that are appended if that batch is, and only then.
+    /// Queues a changelog batch together with batches for other partitions, to be appended atomically. Returns the end
+    /// offset of the changelog batch.
     ///
     /// # Errors
-    /// As [`append`](Self::append).
+    /// See [`append`](Self::append).
     pub(crate) fn append_with(&self, batch: Parcel, parcels: &[Parcel]) -> Result<Offset> {
         self.give_away(batch.count, Load::Parcels([&[batch], parcels].concat()))
     }
 
-    /// Has so many records lie right behind the last.
+    /// Queues a payload of `count` records directly after the previous one and returns its end offset.
     fn give_away(&self, count: u32, load: Load) -> Result<Offset> {
         self.settled(|state| {
             if let Some(error) = &state.lost {
@@ -121,7 +123,7 @@ impl Claim {
         })
     }
 
-    /// Submits as much as may be under way (J-4).
+    /// Submits queued batches up to the in-flight limit (CHANGELOG-4).
     fn submit_held(&self, state: &mut State) {
         while let Some((end, load)) = state.next_due() {
             let (at, completion) = (state.submitted(), Arc::new(Completion::new()));
@@ -132,17 +134,17 @@ impl Claim {
                     self.partition.submit_at(at, Submission { bytes, count, max_timestamp, completion });
                 }
                 Load::Parcels(parcels) => {
-                    let replicated = self.partition.replicated().expect("only a log that others have is claimed");
+                    let replicated = self.partition.replicated().expect("only a replicated log has a writer fence");
                     replicated.by.submit_atomic(Some(at), parcels, completion);
                 }
             }
         }
     }
 
-    /// Waits until everything below `end` was decided.
+    /// Blocks until all records before `end` are committed.
     ///
     /// # Errors
-    /// As [`append`](Self::append): it may be in the log then, or not.
+    /// The errors of [`append`](Self::append). The records may or may not be in the log.
     pub(crate) fn wait(&self, end: Offset) -> Result<()> {
         while let Some(batch) = self.waited_for(end)? {
             batch.done().wait(Deadline::never(), || batch.is_known().then_some(()));
@@ -150,7 +152,7 @@ impl Claim {
         Ok(())
     }
 
-    /// As [`wait`](Self::wait), for tasks.
+    /// Waits asynchronously until all records before `end` are committed. See [`wait`](Self::wait).
     pub(crate) async fn until(&self, end: Offset) -> Result<()> {
         while let Some(batch) = self.waited_for(end)? {
             batch.done().until(|| batch.is_known().then_some(())).await;
@@ -158,7 +160,7 @@ impl Claim {
         Ok(())
     }
 
-    /// The first batch below `end` that is not decided.
+    /// Returns the completion of the oldest in-flight batch, or `None` if all records before `end` are committed.
     fn waited_for(&self, end: Offset) -> Result<Option<Arc<Completion>>> {
         self.settled(|state| match (&state.lost, state.under_way.front()) {
             _ if end <= state.decided => Ok(None),
@@ -176,17 +178,18 @@ impl Claim {
 }
 
 impl State {
-    /// Behind the last batch that is not held back.
+    /// Returns the offset after the last submitted batch.
     fn submitted(&self) -> Offset {
         self.under_way.back().map_or(self.decided, |(end, _)| *end)
     }
 
-    /// Takes the first that is held back, if it may be under way now.
+    /// Removes and returns the first queued batch if the in-flight limit allows it.
     fn next_due(&mut self) -> Option<(Offset, Load)> {
         self.held.pop_front_if(|(end, _)| self.under_way.is_empty() || *end - self.decided < u64::from(GAP))
     }
 
-    /// Takes out what was decided. Behind a batch that was refused no other can lie.
+    /// Removes the committed batches from the in-flight queue. If a batch has failed, drops all later ones, because
+    /// they can no longer be appended at their offsets.
     fn settle(&mut self) {
         while let Some((end, outcome)) = self.under_way.front().and_then(|(end, batch)| Some((*end, batch.end()?))) {
             match outcome {
@@ -209,7 +212,7 @@ impl State {
     }
 }
 
-/// Waits until this host has all that others had of these partitions when it was called.
+/// Blocks until this node has all records that were committed to these partitions before the call.
 ///
 /// # Errors
 /// [`Error::Timeout`].
@@ -217,7 +220,7 @@ pub(crate) fn catch_up(partitions: &[&Arc<Partition>]) -> Result<()> {
     let ask = |partition: &&Arc<Partition>| {
         let completion = Arc::new(Completion::new());
         let (bytes, theirs) = (filler(1).to_vec(), Arc::clone(&completion));
-        // No log ends there: nothing is appended, and the refusal says where each does.
+        // No log ends at `Offset::MAX`, so the conditional append fails, and its error contains the real end offset.
         let submission = Submission { bytes, count: 1, max_timestamp: Timestamp(0), completion: theirs };
         partition.submit_at(Offset::MAX, submission);
         completion

@@ -144,7 +144,7 @@ impl Topic {
         &self.inner.name
     }
 
-    /// Returns the topic's unique ID. A topic that is deleted and created again gets a new ID by default.
+    /// Returns the topic's unique ID. A topic that is deleted and created again gets a new ID.
     pub fn id(&self) -> TopicId {
         self.inner.id
     }

@@ -14,53 +14,55 @@ const HEADER_USED: usize = CRC_AT + 4;
 const COMPACTED_CRC_AT: usize = 96; // F-22
 const COMPACTED_USED: usize = COMPACTED_CRC_AT + 4;
 
-/// What the first page of a segment says.
+/// The header of a segment file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Header {
-    /// Tells this life of the file from every other: tags and checksums of frames depend on it.
+    /// A random value that distinguishes this use of the file from any other. Frame tags and checksums depend on it.
     pub(crate) generation: u64,
-    /// The first offset.
+    /// The segment's base offset.
     pub(crate) base_offset: Offset,
     /// The file's size in bytes.
     pub(crate) bytes: u64,
-    /// Whose it is.
+    /// The partition that the segment belongs to.
     pub(crate) owner: Owner,
-    /// What compaction says of it, if it has been there.
+    /// Compaction metadata, or `None` if the segment has not been compacted.
     pub(crate) compacted: Option<Compacted>,
 }
 
-/// What a compacted segment says of itself (F-22). Its offsets may have gaps, its frames have none: they stand back to
-/// back up to the very end of the file, so a batch that is missing is a hole in the bytes.
+/// The additional header fields of a compacted segment (F-22).
+///
+/// A compacted segment may have gaps in its offsets, but its frames are contiguous up to the end of the file. A lost
+/// batch is therefore detected as invalid bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Compacted {
-    /// The offset behind the last that it stands for, whether or not its record is still there: the next segment's
-    /// base.
+    /// The end of the offset range that the segment covers, even if the last records were removed. It equals the next
+    /// segment's base offset.
     pub(crate) end_offset: Offset,
-    /// Below it no key has a record that a later one supersedes, the later one being below it too.
+    /// The offset up to which the log is fully compacted: no record below it is superseded by another record below it.
     pub(crate) clean_to: Offset,
-    /// From when on the first of its dated tombstones may go; [`NEVER`] where it has none.
+    /// The earliest delete horizon of the segment's tombstones and transaction markers, or [`NEVER`] if none has one.
     pub(crate) tombstones_go: Timestamp,
-    /// Whether batches with a producer id are in it.
+    /// Whether the segment contains batches with a producer ID.
     pub(crate) has_producers: bool,
-    /// Whether it may hold stubs: superseded records without their value, which an earlier release left in the last batch
-    /// of a producer. Readers take them for tombstones.
+    /// Whether the segment may contain stubs: superseded records without their value, which an earlier release left in
+    /// a producer's last batch. Readers would mistake them for tombstones.
     pub(crate) may_have_stubs: bool,
 }
 
-/// No tombstone has a date.
+/// The delete horizon of a segment in which no tombstone has one.
 pub(crate) const NEVER: Timestamp = Timestamp(i64::MAX);
 
-/// Why a file is not a segment of this partition.
+/// The reason why a file is not a valid segment of this partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum NoHeader {
-    /// A later release wrote it.
+    /// The file has an unsupported format version, written by a later release.
     Version(u32),
-    /// It is not what was written.
+    /// The header is corrupt or belongs to another segment.
     Damaged(&'static str),
 }
 
 impl Header {
-    /// The file's first bytes; the rest of the page is zeros.
+    /// Encodes the header. The rest of the first page is zeros.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![0; if self.compacted.is_some() { COMPACTED_USED } else { HEADER_USED }];
         let version = if self.compacted.is_some() { VERSION_COMPACTED } else { VERSION_PLAIN };

@@ -1,8 +1,9 @@
-//! One segment file: a header page, then frames to the end, at a fixed size from the first day.
+//! Segment files. A segment has a fixed size from its creation, and consists of a header page followed by frames.
 //!
-//! Two faces of one file: [`Segment`] is shared and read through the map; [`SegmentWriter`] is the appender's alone.
-//! Small batches are stored through the map, large ones written with `write_at`, both into the one page cache; where
-//! the platform has no such thing, or a store could meet a full disk, everything is written and nothing stored.
+//! Readers share a [`Segment`] and read through its memory map. The appender has exclusive use of the
+//! [`SegmentWriter`]. Small batches are stored through the map and large ones are written with `write_at`; both go to
+//! the same page cache. If the platform has no unified page cache, or a store could hit a full disk, all batches use
+//! `write_at`.
 
 pub(crate) mod header;
 pub(crate) mod preallocated;
@@ -26,60 +27,61 @@ use crate::storage::mmap::Map;
 use crate::storage::segment::header::{Compacted, Header, NoHeader};
 use crate::storage::segment::preallocated::{parent, warm};
 
-/// What a map is made of, in bytes; larger on some machines, where a hint then covers less.
+/// The assumed page size in bytes. On machines with larger pages, paging hints cover less of the map.
 const PAGE: u64 = 4096;
-/// Where the first frame lies (F-7).
+/// The byte position of the first frame (F-7).
 pub(crate) const FIRST_FRAME: u64 = 4096;
 
-/// A segment as everybody sees it.
+/// The shared, readable view of a segment file.
 #[derive(Debug)]
 pub(crate) struct Segment {
     header: Header,
     path: PathBuf,
     map: Arc<Map>,
-    /// Open from creation until sealed and synced, since the system reports a write error once per open file.
-    /// Guards only itself.
+    /// The file handle, kept open until the segment is sealed and fsynced, because the OS reports a write error only
+    /// once per open file. The mutex protects only this field.
     file: Mutex<Option<Arc<dyn File>>>,
-    /// Up to here the page cache is not to be believed. Guards only itself, and the writing again.
+    /// The end of the bytes that the next fsync must rewrite, because the page cache may wrongly consider them written.
+    /// The mutex is also held during that rewrite.
     doubtful: Mutex<u64>,
-    /// Up to here pages were let go. Guards only itself.
+    /// The byte position up to which pages have been unmapped. The mutex protects only this field.
     released: Mutex<u64>,
-    /// Up to here pages are to be made ready before the appender comes to them.
+    /// The byte position up to which pages should be prefaulted ahead of the appender.
     wanted: AtomicU64,
-    /// Somebody waits for the disk between appends.
+    /// Whether producers wait for an fsync between appends.
     is_synced_often: AtomicBool,
-    /// Up to here they were.
+    /// The byte position up to which pages have been prefaulted.
     populated: AtomicU64,
-    /// The next offset behind what is committed.
+    /// The offset after the last appended record.
     end_offset: AtomicU64,
-    /// The end of the last append, in one word so that both parts belong together: the low 32 bits of its end offset,
-    /// then its position. 0 before the first append of this session.
+    /// The end of the last append, packed into one word so that it is read atomically. The upper half holds the low 32
+    /// bits of the end offset, and the lower half the byte position. It is 0 until the first append after opening.
     last_append: AtomicU64,
-    /// Guards only itself; `None` until somebody needs it, for a segment that was not written by this process.
+    /// The index, or `None` until first use if the segment was opened without one. The lock protects only this field.
     index: RwLock<Option<Index>>,
 }
 
-/// Frames of a segment that cannot be read.
+/// A corrupt byte range in a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Hole {
-    /// Where the first bad frame lies.
+    /// The byte position of the first invalid frame.
     pub(crate) position: u64,
-    /// Where the next good frame lies, or the end of the segment.
+    /// The byte position of the next valid frame, or the end of the segment.
     pub(crate) resume: u64,
-    /// The first offset of the next good frame; `None`: no good frame follows.
+    /// The base offset of the next valid frame, or `None` if no valid frame follows.
     pub(crate) resume_offset: Option<Offset>,
-    /// What was wrong.
+    /// The reason why the first frame is invalid.
     pub(crate) reason: &'static str,
 }
 
-/// What lies at a position of a segment.
+/// The result of reading at a position in a segment.
 #[derive(Debug)]
 pub(crate) enum Found<'a> {
-    /// A whole batch, and the position behind it.
+    /// A valid batch and the byte position after it.
     Batch { batch: BatchView<'a>, end: u64 },
-    /// Nothing more in this segment.
+    /// The end of the segment's data.
     End,
-    /// Something that cannot be read.
+    /// A corrupt range.
     Hole(Hole),
 }
 
@@ -108,18 +110,19 @@ impl Segment {
         }
     }
 
-    /// A segment that compaction has written and synced: `file`, soon to be called what a segment is called.
+    /// Creates a segment from `file`, which compaction has written and fsynced. The file is renamed to the segment's
+    /// path later.
     pub(crate) fn rewritten(header: Header, dir: &Path, file: &dyn File, index: Index) -> io::Result<Self> {
         let end_offset = header.compacted.map_or(header.base_offset, |compacted| compacted.end_offset);
         let map = Arc::new(Map::new(file.map(header.bytes as usize)?, header.bytes));
         Ok(Self::new(header, FileName::Segment(header.base_offset).path(dir), map, None, end_offset, Some(index)))
     }
 
-    /// Opens a segment that nobody writes to. What it holds is checked as it is read. One that may not be on the
-    /// disk yet keeps its file, to be synced.
+    /// Opens a sealed segment. Frames are validated as they are read. Unless `is_durable` is set, the file stays open
+    /// so that it can be fsynced.
     ///
     /// # Errors
-    /// [`NoHeader`] within `Ok` where the file is not a segment of this partition.
+    /// Returns `Ok(Err(`[`NoHeader`]`))` if the file is not a valid segment of this partition.
     pub(crate) fn open_sealed(
         fs: &dyn Fs,
         dir: &Path,
@@ -140,33 +143,34 @@ impl Segment {
         Ok(Ok(Self::new(header, path, map, (!is_durable).then_some(file), end_offset, index)))
     }
 
-    /// The first offset.
+    /// Returns the segment's base offset.
     pub(crate) fn base_offset(&self) -> Offset {
         self.header.base_offset
     }
 
-    /// The file's size in bytes.
+    /// Returns the file size in bytes.
     pub(crate) fn size(&self) -> u64 {
         self.header.bytes
     }
 
-    /// What compaction says of it, if it has been there: only then may offsets be missing between two batches.
+    /// Returns the compaction metadata if the segment is compacted. Only compacted segments may have offset gaps
+    /// between batches.
     pub(crate) fn compacted(&self) -> Option<&Compacted> {
         self.header.compacted.as_ref()
     }
 
-    /// The file.
+    /// Returns the path of the segment file.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The next offset behind what is committed.
+    /// Returns the offset after the last appended record.
     pub(crate) fn end_offset(&self) -> Offset {
-        // Acquire: pairs with the Release in `SegmentWriter::append`; the batch below was committed before it.
+        // Acquire: pairs with the Release in `SegmentWriter::append`, so all batches below the offset are readable.
         self.end_offset.load(Ordering::Acquire)
     }
 
-    /// The end of what may be read, in bytes.
+    /// Returns the byte position up to which the segment may be read.
     pub(crate) fn committed(&self) -> u64 {
         self.map.committed()
     }
@@ -176,7 +180,7 @@ impl Segment {
         self.map.slice(range)
     }
 
-    /// Reads what lies at `position`, checked: nothing comes out of here that was not written.
+    /// Reads and validates the frame at `position`. A corrupt frame is never returned as a batch.
     pub(crate) fn at(&self, position: u64) -> Found<'_> {
         let committed = self.map.committed();
         match self.frame_at(position, committed) {
@@ -197,12 +201,12 @@ impl Segment {
         })
     }
 
-    /// Whether the file was found shorter than its header says: only then does the map not reach its end.
+    /// Returns whether the file was shorter than its header's size when it was mapped.
     fn is_cut(&self) -> bool {
         self.map.len() < self.header.bytes
     }
 
-    /// Looks for the next good frame behind a bad one.
+    /// Searches for the next valid frame after the invalid one at `position`, and returns the corrupt range.
     fn hole(&self, position: u64, committed: u64, reason: &'static str) -> Hole {
         let mut resume = position + frame::ALIGN;
         while resume + HEAD_LEN <= committed {
@@ -218,26 +222,26 @@ impl Segment {
         Hole { position, resume: committed.max(position), resume_offset: None, reason }
     }
 
-    /// Where to begin looking for `offset`.
+    /// Returns the byte position from which to scan for `offset`.
     pub(crate) fn position_before(&self, offset: Offset) -> u64 {
         self.confirmed(self.with_index(|index| index.before_offset(offset)))
     }
 
-    /// Where to begin looking for the first record of `time` or later.
+    /// Returns the byte position from which to scan for the first record with a timestamp of at least `time`.
     pub(crate) fn position_before_time(&self, time: Timestamp) -> u64 {
         self.confirmed(self.with_index(|index| index.before_time(time)))
     }
 
-    /// The latest timestamp of the segment's records.
+    /// Returns the maximum timestamp of the segment's records.
     pub(crate) fn latest(&self) -> Timestamp {
         self.with_index(Index::latest)
     }
 
-    /// The place of the batch that begins at `offset`, or of the end if that is where `offset` is. `None` if no
-    /// batch begins there.
+    /// Returns the byte position of the batch whose base offset is `offset`, or the end position if `offset` is the
+    /// segment's end offset. Returns `None` otherwise.
     pub(crate) fn position_of(&self, offset: Offset) -> Option<u64> {
-        // Every sync asks for the end, which is answered without a scan.
-        // Acquire: pairs with the Release in `SegmentWriter::append`, which has stored the end offset before.
+        // Fast path: every fsync looks up the end position, which needs no scan.
+        // Acquire: pairs with the Release in `SegmentWriter::append`, which stores the end offset first.
         let last = self.last_append.load(Ordering::Acquire);
         if last != 0 && last >> 32 == offset & 0xFFFF_FFFF && self.end_offset() == offset {
             return Some(last & 0xFFFF_FFFF);
@@ -248,9 +252,10 @@ impl Segment {
                 Found::Batch { batch, end } if batch.header().base_offset < offset => position = end,
                 Found::Batch { batch, .. } => return (batch.header().base_offset == offset).then_some(position),
                 Found::End => return (self.end_offset() == offset).then_some(position),
-                // Damage that was passed over.
+                // Skip a corrupt range that ends at or before `offset`.
                 Found::Hole(hole) if hole.resume_offset.is_some_and(|found| found <= offset) => position = hole.resume,
-                // To the end: `offset` is behind it only if nothing was appended while we looked.
+                // If the corruption extends to the end, `offset` follows it only if no append happened during this
+                // scan.
                 Found::Hole(hole) => {
                     let is_end = hole.resume_offset.is_none() && self.end_offset() == offset;
                     return (is_end && self.committed() == hole.resume).then_some(hole.resume);
@@ -266,7 +271,7 @@ impl Segment {
         let mut built = Index::default();
         self.extend(&mut built);
         let mut index = self.index.write();
-        // Under the lock, what was appended meanwhile; from here on the appender notes its frames itself.
+        // Index concurrent appends under the lock. From then on the appender updates the index itself.
         let index = index.get_or_insert_with(|| {
             self.extend(&mut built);
             built
@@ -274,7 +279,8 @@ impl Segment {
         ask(index)
     }
 
-    /// An index is a hint: what it points at must be the frame that it says, or the scan begins at the start.
+    /// Returns the entry's position if the expected frame is stored there, and the first frame's position otherwise.
+    /// The index is only a hint.
     fn confirmed(&self, entry: Option<Entry>) -> u64 {
         let entry = entry.filter(|entry| seeded_bug!("index_trusted") || self.is_frame_of(*entry));
         entry.map_or(FIRST_FRAME, |entry| entry.position)
@@ -287,7 +293,7 @@ impl Segment {
                 Ok(Found::Batch { batch, .. }) if batch.header().base_offset == entry.offset)
     }
 
-    /// Notes the frames behind those that the index has.
+    /// Adds the frames that are not yet indexed to `index`.
     fn extend(&self, index: &mut Index) {
         let mut position = index.end().max(FIRST_FRAME);
         loop {
@@ -302,7 +308,7 @@ impl Segment {
         }
     }
 
-    /// Makes everything stored and written so far durable.
+    /// Fsyncs the segment, making all appends so far durable.
     pub(crate) fn sync(&self) -> io::Result<()> {
         let Some(file) = self.file.lock().clone() else { return Ok(()) };
         self.release_behind();
@@ -318,13 +324,13 @@ impl Segment {
         self.file.lock().clone().is_some_and(|file| file.mapped_write_unit().is_some())
     }
 
-    /// Has the next sync write what is committed by now once more: a process that died may have had a failed sync,
-    /// after which the kernel takes for written what is not.
+    /// Makes the next fsync rewrite all bytes appended so far. A crashed process may have had a failed fsync, after
+    /// which the kernel treats unwritten pages as clean.
     pub(crate) fn doubt(&self) {
         *self.doubtful.lock() = self.map.committed();
     }
 
-    /// Lets go of the pages behind the tail, where there are many: see [`warm`] for what mapped ones cost a sync.
+    /// Unmaps the fully written pages once enough have accumulated. Mapped pages make an fsync slower; see [`warm`].
     fn release_behind(&self) {
         const WORTH_IT: u64 = 256 << 10;
         let mut released = self.released.lock();
@@ -335,11 +341,13 @@ impl Segment {
         }
     }
 
-    /// Makes ready what the appender will come to next. In a stream, the pages: a fault costs as much as ten small
-    /// appends. Between syncs, the blocks: one that was never written costs each sync a commit of the file system's
-    /// journal, half as much again as the sync itself. A failure is left to the appender.
+    /// Prepares the part of the file that the appender will reach next. Errors are ignored; the appender reports them.
+    ///
+    /// For streaming appends, this prefaults the pages, because a page fault costs as much as ten small appends. For
+    /// appends between fsyncs, it writes the blocks in advance. A block that was never written forces each fsync to
+    /// commit the file system journal, which adds about 50% to its cost.
     pub(crate) fn make_ready(&self) {
-        // Relaxed: hints; one thread does this.
+        // Relaxed: these positions are only hints, and a single thread runs this method.
         let wanted = self.wanted.load(Ordering::Relaxed) / PAGE * PAGE;
         let start = self.populated.load(Ordering::Relaxed).max(self.committed()).next_multiple_of(PAGE);
         if start < wanted {
@@ -349,13 +357,13 @@ impl Segment {
                 Some(file) => drop(warm(&*file, &self.map, start..wanted)),
                 None => self.map.populate(start..wanted),
             }
-            // Relaxed: as above.
+            // Relaxed: only this thread uses `populated`.
             self.populated.store(wanted, Ordering::Relaxed);
         }
     }
 
-    /// Puts a sealed and synced segment to rest: its index is written, its file closed, its pages let go.
-    /// Nothing here can fail in a way that matters: an index is rebuilt where it is missing.
+    /// Closes the file, unmaps the pages and writes the index of a sealed and fsynced segment. Errors are ignored,
+    /// because a missing index is rebuilt.
     pub(crate) fn retire(&self, fs: &dyn Fs) {
         if self.file.lock().take().is_none() {
             return;
@@ -364,7 +372,7 @@ impl Segment {
         self.write_index(fs);
     }
 
-    /// Writes what it knows of its frames beside it. A failure is no harm.
+    /// Writes the index file next to the segment. Errors are ignored, because a missing index is rebuilt.
     pub(crate) fn write_index(&self, fs: &dyn Fs) {
         if let Some(index) = &*self.index.read() {
             let path = FileName::Index(self.header.base_offset).path(parent(&self.path));
@@ -373,7 +381,7 @@ impl Segment {
         }
     }
 
-    /// Lets go of the pages that a walk has brought in; the page cache keeps what they hold.
+    /// Unmaps the pages that a scan has faulted in. Their content stays in the page cache.
     pub(crate) fn release_pages(&self) {
         self.map.release(0..self.map.len());
     }
@@ -382,7 +390,7 @@ impl Segment {
 fn read_index(fs: &dyn Fs, dir: &Path, header: &Header) -> Option<Index> {
     let file = fs.open_read(&FileName::Index(header.base_offset).path(dir)).ok()?;
     let len = file.len().ok()?;
-    // More than one entry per interval was never written.
+    // A valid index has at most one entry per interval, so a larger file is corrupt.
     if len > 1024 + header.bytes / 64 {
         return None;
     }
@@ -391,7 +399,7 @@ fn read_index(fs: &dyn Fs, dir: &Path, header: &Header) -> Option<Index> {
     Index::decode(header.generation, &bytes[..read])
 }
 
-/// The offsets and times of a batch, as its appender knows them.
+/// The offset range and maximum timestamp of a batch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Span {
     /// The first record's offset.
@@ -403,7 +411,7 @@ pub(crate) struct Span {
 }
 
 impl Span {
-    /// What a batch's own header says.
+    /// Reads the span from a batch's header.
     pub(crate) fn of(batch: &BatchView<'_>) -> Self {
         let header = batch.header();
         Self { base_offset: header.base_offset, end_offset: header.end_offset(), max_timestamp: header.max_timestamp }

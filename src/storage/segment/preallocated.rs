@@ -12,7 +12,7 @@ use crate::storage::mmap::Map;
 use crate::storage::segment::FIRST_FRAME;
 use crate::storage::segment::header::Header;
 
-/// A file that is to become a segment: sized, with blocks for a beginning at least, not yet part of the log.
+/// A preallocated segment file. It has its final size and at least its first blocks, but is not yet part of the log.
 #[derive(Debug)]
 pub(crate) struct Spare {
     pub(super) path: PathBuf,
@@ -22,13 +22,13 @@ pub(crate) struct Spare {
 }
 
 impl Spare {
-    /// Writes the header of the segment that it is to become.
+    /// Writes the segment header to the file.
     pub(crate) fn label(&self, header: &Header) -> io::Result<()> {
         self.file.write_at(&header.encode(), 0)
     }
 
-    /// Makes the file `spare-number.log`, or takes the one that is there, of `bytes` bytes, of which the first
-    /// `allocate` get blocks.
+    /// Creates or reuses the file `spare-<number>.log`, sets its size to `bytes`, and allocates blocks for the first
+    /// `allocate` bytes.
     pub(crate) fn make(fs: &dyn Fs, dir: &Path, number: u64, bytes: u64, allocate: u64) -> io::Result<Self> {
         let path = FileName::Spare(number).path(dir);
         let file = match fs.create(&path) {
@@ -44,17 +44,17 @@ impl Spare {
         Ok(Self { path, file, map, allocated: allocate })
     }
 
-    /// The size of the file, and of the segment that it can become.
+    /// Returns the file size in bytes, which is also the size of the future segment.
     pub(crate) fn bytes(&self) -> u64 {
         self.map.len()
     }
 
-    /// The file.
+    /// Returns the file's path.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Gives the whole file blocks, so that no append meets a full disk.
+    /// Allocates blocks for the whole file, so that no append to it can fail on a full disk.
     pub(crate) fn fill_up(&mut self) -> io::Result<()> {
         let len = self.map.len();
         self.file.allocate(self.allocated..len.max(self.allocated))?;
@@ -62,20 +62,22 @@ impl Spare {
         Ok(())
     }
 
-    /// Has every block written once, so that a later sync has no metadata to carry. It costs the disk as much as the
-    /// data will: worth it where every append waits for a sync, not where they stream.
+    /// Writes every block once, so that later fsyncs need no file system metadata update.
+    ///
+    /// This doubles the disk writes. It pays off when every append waits for an fsync, but not for streaming appends.
     pub(crate) fn warm(&self, fs: &dyn Fs) -> io::Result<()> {
         if self.file.mapped_write_unit().is_some() {
             warm(&*self.file, &self.map, 0..self.map.len())?;
         }
-        // The directory too: a name that is durable early makes the first sync of the segment a plain one.
+        // Also fsync the directory now, which makes the segment's first fsync cheaper.
         fs.sync_dir(parent(&self.path))
     }
 }
 
-/// Touches every page of a range and syncs it, step by step. The pages are let go before the sync: they stay in the
-/// page cache, dirty, and the sync finds none mapped. A mapped page costs it a write protection, with an interrupt to
-/// every other core, and the next store a fault.
+/// Dirties every page of a range and fsyncs it, in steps.
+///
+/// The pages are unmapped before each fsync and stay dirty in the page cache. For a mapped page, the fsync would have
+/// to write-protect it, which interrupts every other core, and the next store would cause a page fault.
 pub(super) fn warm(file: &dyn File, map: &Map, range: Range<u64>) -> io::Result<()> {
     const STEP: u64 = 4 << 20;
     let mut start = range.start;
@@ -90,5 +92,5 @@ pub(super) fn warm(file: &dyn File, map: &Map, range: Range<u64>) -> io::Result<
 }
 
 pub(super) fn parent(path: &Path) -> &Path {
-    path.parent().expect("a segment lies in a directory")
+    path.parent().expect("a segment path has a parent directory")
 }

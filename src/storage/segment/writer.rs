@@ -17,19 +17,20 @@ use crate::storage::segment::header::Header;
 use crate::storage::segment::preallocated::{Spare, parent};
 use crate::storage::segment::{FIRST_FRAME, Segment, Span, index_frame};
 
-/// How far ahead of a stream of appends pages are brought in, in bytes.
+/// How far ahead of streaming appends pages are prefaulted, in bytes.
 const AHEAD: u64 = 4 << 20;
-/// The same where every append is followed by a sync: that much is written ahead as zeros, and a sync of somebody's
-/// record may have to wait for it.
+/// How far ahead blocks are written with zeros when every append is fsynced, in bytes. It is smaller than [`AHEAD`],
+/// because a producer's fsync may have to wait for these writes.
 const AHEAD_SYNCED: u64 = 1 << 20;
 
-/// Batches of this many bytes and more are written instead of stored: from there on `pwrite` is ahead of touching
-/// fresh pages one by one (see `benches/append.rs`).
+/// The batch size from which `pwrite` is used instead of the memory map. From this size on, `pwrite` is faster than
+/// faulting in new pages (see `benches/append.rs`).
 const WRITE_FROM: usize = 4 << 10;
-/// Up to so many bytes a frame is copied together and written in one call; a longer one in two.
+/// The largest batch that is copied together with its frame head and written in one call. Larger batches take two
+/// calls.
 const WRITE_WHOLE: usize = 64 << 10;
 
-/// The appender's hand on the last segment.
+/// Exclusive write access to the active segment.
 #[derive(Debug)]
 pub(crate) struct SegmentWriter {
     segment: Arc<Segment>,
@@ -39,35 +40,36 @@ pub(crate) struct SegmentWriter {
     store_unit: Option<u64>,
     /// The only process that may store through the map.
     pub(super) owner: Process,
-    /// The end of what a failed write may have left behind the last frame.
+    /// The end of the bytes that a failed write may have left after the last frame.
     residue_end: Option<u64>,
-    /// Head and batch, to be written in one.
+    /// Buffer for writing a frame head and its batch in one call.
     scratch: Vec<u8>,
     pub(super) position: u64,
-    /// Bytes that have blocks, so that a store cannot meet a full disk.
+    /// The number of bytes with allocated blocks. A store below this position cannot hit a full disk.
     pub(super) allocated: u64,
-    /// Up to here pages were asked for.
+    /// The byte position up to which prefaulting has been requested.
     pub(super) wanted: u64,
     /// See [`Tail::is_frozen`].
     is_frozen: bool,
 }
 
-/// What is to be continued after a restart: the last segment, and where its good frames end.
+/// The last segment of a recovered log and the end of its valid frames, where appends resume.
 #[derive(Debug)]
 pub(crate) struct Tail {
     pub(crate) header: Header,
     pub(crate) file: Arc<dyn File>,
     pub(crate) position: u64,
     pub(crate) end_offset: Offset,
-    /// Old bytes lie behind `position` and could not be cleared, so the next append seals the segment.
+    /// Whether old bytes after `position` could not be cleared. If so, the next append seals the segment.
     pub(crate) is_frozen: bool,
 }
 
 impl SegmentWriter {
-    /// Turns a spare into the segment that begins at `header.base_offset`. Nothing is synced here: whoever syncs the
-    /// first batch syncs the file and its directory.
+    /// Turns a preallocated file into the segment that starts at `header.base_offset`. This does not fsync: the fsync
+    /// of the first batch covers the file and its directory.
     ///
-    /// The spare must be [labelled](Spare::label) with that header. If it cannot get its name it comes back.
+    /// The header must already have been [written](PreallocatedSegment::write_header) to the file. If the rename fails,
+    /// the preallocated file is returned with the error.
     pub(crate) fn create(fs: &dyn Fs, spare: Spare, header: Header) -> Result<Self, (Spare, io::Error)> {
         let segment_path = FileName::Segment(header.base_offset).path(parent(&spare.path));
         if let Err(error) = fs.rename(&spare.path, &segment_path) {
@@ -100,7 +102,7 @@ impl SegmentWriter {
         })
     }
 
-    /// Goes on in the last segment of a log that was there.
+    /// Resumes appending to the last segment of an existing log.
     pub(crate) fn resume(fs: &dyn Fs, dir: &Path, tail: Tail) -> io::Result<Self> {
         let Tail { header, file, position, end_offset, is_frozen } = tail;
         let map = Arc::new(Map::new(file.map(header.bytes as usize)?, 0));
@@ -109,7 +111,8 @@ impl SegmentWriter {
         let path = FileName::Segment(header.base_offset).path(dir);
         let segment = Arc::new(Segment::new(header, path, map, Some(Arc::clone(&file)), end_offset, None));
         let store_unit = store_unit(fs, &*file);
-        // Blocks behind the tail may be there or not: `reserve` asks again, which costs little where they are.
+        // Blocks after the tail may or may not be allocated. `reserve` allocates them again, which is cheap if they
+        // are.
         Ok(Self {
             segment,
             file,
@@ -125,20 +128,21 @@ impl SegmentWriter {
         })
     }
 
-    /// The segment as everybody sees it.
+    /// Returns the shared, readable view of the segment.
     pub(crate) fn segment(&self) -> &Arc<Segment> {
         &self.segment
     }
 
-    /// Bytes that have blocks.
+    /// Returns the number of bytes with allocated blocks.
     pub(crate) fn allocated(&self) -> u64 {
         self.allocated
     }
 
-    /// Whether more pages are to be brought in after a batch of `len` bytes: true about once every [`AHEAD`] / 2 bytes.
+    /// Returns whether more pages should be prefaulted after a batch of `len` bytes, and if so, records the new target.
+    /// Returns `true` about once every [`AHEAD`] / 2 bytes.
     pub(crate) fn wants_pages(&mut self, pace: Pace, len: usize) -> bool {
-        // A long batch is written, and brings its pages itself: zeroing them first took another thread up to a third of
-        // all the work, which clients over the network want to have done.
+        // A large batch is written with `pwrite`, which allocates its own pages. Zeroing them in advance on another
+        // thread took up to a third of the total CPU time, which network clients need.
         if pace == Pace::Stream && len >= WRITE_FROM {
             return false;
         }
@@ -157,14 +161,15 @@ impl SegmentWriter {
         true
     }
 
-    /// Whether a batch of `len` bytes fits, with a pad behind it or the segment's exact end.
+    /// Returns whether a batch of `len` bytes fits into the segment. A frozen segment accepts no batch.
     pub(crate) fn has_room(&self, len: usize) -> bool {
         let end = frame::end_of(self.position, len as u64);
         end <= self.segment.header.bytes && !self.is_frozen
     }
 
-    /// What is to be [reserved](Self::reserve) before a batch of `len` bytes, and a pad behind it, may be stored.
-    /// Grows in doubling steps, so that a small topic takes little of the disk and a busy one asks seldom.
+    /// Returns the range to [reserve](Self::reserve) before a batch of `len` bytes and a following pad frame can be
+    /// stored, or `None` if enough is allocated. The step size doubles, so a small topic uses little disk space and a
+    /// busy one rarely allocates.
     pub(crate) fn lacks(&self, len: usize) -> Option<Range<u64>> {
         const STEP_MIN: u64 = 256 << 10;
         const STEP_MAX: u64 = 8 << 20;
@@ -174,7 +179,7 @@ impl SegmentWriter {
         (needed > self.allocated).then(|| self.allocated..needed.max(self.allocated + step).min(bytes))
     }
 
-    /// Gives the range blocks, so that a store into it cannot meet a full disk.
+    /// Allocates blocks for the range, so that a store into it cannot hit a full disk.
     pub(crate) fn reserve(&mut self, range: Range<u64>) -> io::Result<()> {
         let end = range.end;
         self.file.allocate(range)?;
@@ -182,10 +187,11 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Appends a batch whose header says its offsets. Room and blocks must have been seen to.
+    /// Appends a batch whose offsets are already assigned. The caller must have checked that the batch fits and
+    /// reserved its blocks.
     ///
-    /// A batch of a stream is stored; one that is about to be synced is written, since a sync write-protects what it
-    /// finds mapped and the next store would pay for that.
+    /// Small streaming batches are stored through the map. A batch that is about to be fsynced uses `write_at`, because
+    /// an fsync write-protects mapped pages and the next store would cause a page fault.
     pub(crate) fn append(&mut self, batch: &[u8], span: Span, pace: Pace) -> io::Result<()> {
         let place = Place { generation: self.segment.header.generation, position: self.position };
         let len = u32::try_from(batch.len()).expect("batches are limited to a quarter of a segment");
@@ -216,21 +222,21 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Returns whether a store through the map that ends at `end` is safe from a full disk. A forked child
-    /// takes the other path, where the file refuses it.
+    /// Returns whether a store through the map that ends at `end` is safe from a full disk. Returns `false` in a forked
+    /// child, which then uses `write_at` and gets an error from the file.
     fn can_store(&self, end: u64) -> bool {
         let is_whole = self.allocated == self.segment.header.bytes;
         self.owner.is_current() && self.store_unit.is_some_and(|unit| is_whole || end <= self.allocated & !(unit - 1))
     }
 
-    /// Takes back an append of `len` bytes, or a seal, that ran out of space part of the way.
+    /// Rolls back an append of `len` bytes, or a seal, that ran out of space partway through.
     pub(crate) fn undo_write(&mut self, len: usize) {
         self.residue_end = Some(frame::end_of(self.position, len as u64));
-        // If this fails too, the next append repeats it.
+        // If zeroing fails too, the next append retries it.
         let _ = self.clear_residue();
     }
 
-    /// Zeroes what a failed write has left. It must succeed before anything else is appended.
+    /// Zeroes the bytes left by a failed write. This must succeed before anything else is appended.
     pub(crate) fn clear_residue(&mut self) -> io::Result<()> {
         if let Some(end) = self.residue_end {
             self.file.zero(self.position..end)?;
@@ -239,7 +245,7 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Marks the rest of the segment as empty for ever. Nothing can be appended behind it.
+    /// Seals the segment by covering its unused space with a pad frame. No further appends are possible.
     pub(crate) fn seal(&mut self) -> io::Result<()> {
         let bytes = self.segment.header.bytes;
         if let Some(rest) = (bytes - self.position).checked_sub(HEAD_LEN) {
@@ -252,7 +258,7 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Stores a frame's head behind its payload: CRC first, the commit word last.
+    /// Stores a frame's head after its payload has been stored: the CRC first and the commit word last.
     fn store_head(&mut self, place: Place, head: Head) {
         self.map.store(place.position + frame::CRC_AT as u64, &head.tail());
         self.map.store_word(place.position, head.word(place));
@@ -268,11 +274,11 @@ fn store_unit(fs: &dyn Fs, file: &dyn File) -> Option<u64> {
     unit.filter(|_| fs.has_unified_cache())
 }
 
-/// What appends are like at the moment.
+/// The current pattern of appends, which determines how batches are written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Pace {
-    /// One after the other, without anybody waiting for the disk.
+    /// Continuous appends, with no producer waiting for an fsync.
     Stream,
-    /// With syncs in between that somebody waits for.
+    /// Appends separated by fsyncs that producers wait for.
     Synced,
 }

@@ -1,4 +1,4 @@
-//! The ACLs of a broker as they are stored, listed and changed.
+//! The ACL table, and the public API for listing and changing ACLs.
 
 pub(crate) mod record;
 
@@ -15,14 +15,14 @@ use crate::broker::state_store::changelog::{Change, Strange};
 use crate::broker::state_store::table::{Ledger, Table};
 use crate::common::error::{Error, Result};
 
-/// The ACLs of a broker: see [`Broker::acls`](crate::Broker::acls).
+/// A handle for managing a broker's ACLs. See [`Broker::acls`](crate::Broker::acls).
 #[derive(Clone)]
 pub struct Acls {
     ledger: Arc<Ledger<Rulebook>>,
     caller: Caller,
 }
 
-/// The guard's rules, as a ledger keeps them.
+/// Adapter that exposes the authorizer's ACLs as a state store table.
 #[derive(Debug)]
 pub(crate) struct Rulebook(pub(crate) Arc<Guard>);
 
@@ -31,24 +31,27 @@ impl Acls {
         Self { ledger: Arc::clone(ledger), caller: caller.clone() }
     }
 
-    /// All that there are, by resource.
+    /// Returns all ACLs, ordered by resource.
     ///
     /// # Errors
-    /// [`Error::Denied`] to whoever may not `Describe` the cluster.
+    /// [`Error::Denied`] without `Describe` permission on the cluster.
     #[doc(alias = "describeAcls")]
     pub fn list(&self) -> Result<Vec<Acl>> {
         self.caller.check(Operation::Describe, &Resource::CLUSTER)?;
         Ok(self.guard().with_rules(|rules| rules.iter().cloned().collect()))
     }
 
-    /// Adds some, which hold at once and for handles that are open; returns when they are on the disk. One that is
-    /// there already stays. A crash in between leaves all of them or none, if they are few: some hundred.
+    /// Adds ACLs and blocks until they are durable. They take effect immediately, including for open handles.
+    ///
+    /// Adding an existing ACL has no effect. A call with up to a few hundred ACLs is atomic with respect to crashes.
     ///
     /// # Errors
-    /// [`Error::Denied`] to whoever may not `Alter` the cluster. [`Error::InvalidConfig`] for one that is about
-    /// nothing. [`Error::Unsupported`] if the broker has an [authorizer](crate::BrokerBuilder::authorizer) of its own.
-    /// [`Error::Closed`], [`Error::StorageFull`], [`Error::Io`]: nothing has changed. [`Error::Fenced`]: they hold, and may
-    /// not after a power cut. [`Error::Timeout`] without most nodes of a cluster: they may hold yet.
+    /// - [`Error::Denied`] without `Alter` permission on the cluster.
+    /// - [`Error::InvalidConfig`] if an ACL is invalid and could never match.
+    /// - [`Error::Unsupported`] if the broker uses a custom [authorizer](crate::BrokerBuilder::authorizer).
+    /// - [`Error::Closed`], [`Error::StorageFull`] or [`Error::Io`]. Nothing has changed.
+    /// - [`Error::Fenced`] if the fsync failed. The ACLs are in effect but may be lost in a power failure.
+    /// - [`Error::Timeout`] if the cluster has no quorum. The ACLs may still take effect.
     #[doc(alias = "createAcls")]
     pub fn add(&self, acls: impl IntoIterator<Item = Acl>) -> Result<()> {
         self.check_may_change()?;
@@ -57,17 +60,17 @@ impl Acls {
         self.ledger.change(|_| Ok(acls.iter().cloned().map(Entry::Holds).collect()))
     }
 
-    /// Takes out those that `which` says, at once and for handles that are open; returns them when that is on the disk.
+    /// Removes the ACLs for which `which` returns `true`, and returns them once the removal is durable. The removal
+    /// takes effect immediately, including for open handles.
     ///
-    /// What was allowed by the last of them is denied from then on, for ever: only a broker that has never had an ACL
-    /// allows everything.
+    /// Removing the last ACL does not restore open access: only a broker that has never had an ACL allows everything.
     ///
     /// # Errors
-    /// As [`add`](Self::add).
+    /// See [`add`](Self::add).
     #[doc(alias = "deleteAcls")]
     pub fn remove(&self, which: impl Fn(&Acl) -> bool) -> Result<Vec<Acl>> {
         self.check_may_change()?;
-        // A stranger's code: no lock is held.
+        // `which` is user code, so run it on a copy with no lock held.
         let mut meant = self.guard().with_rules(|rules| rules.iter().cloned().collect::<Vec<_>>());
         meant.retain(|acl| which(acl));
         let mut gone = Vec::new();
@@ -86,7 +89,8 @@ impl Acls {
         self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
         if self.guard().has_authorizer() {
             let what =
-                "this broker asks an authorizer of its own, which heeds no ACLs; change what that one knows".into();
+                "this broker uses a custom authorizer, which ignores ACLs; change the authorizer's rules instead"
+                    .into();
             return Err(Error::Unsupported { what });
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Entries of the log of ACLs: what they say, as bytes, and back (F-24).
+//! Encoding and decoding of ACL changelog records (F-24).
 
 use std::net::IpAddr;
 
@@ -10,9 +10,9 @@ use crate::common::byte_reader::ByteReader;
 const KEY: u16 = 1; // F-24
 const VALUE: u16 = 1; // F-24
 
-const MALFORMED: Strange = Strange::Malformed("it is not an ACL");
+const MALFORMED: Strange = Strange::Malformed("the record is not a valid ACL");
 
-/// An ACL that holds from here on, or does no more.
+/// The addition or removal of an ACL.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Entry {
     Holds(Acl),
@@ -20,7 +20,7 @@ pub(crate) enum Entry {
 }
 
 impl Entry {
-    /// The entry as it is noted.
+    /// Encodes the entry as a changelog record.
     pub(crate) fn encode(&self) -> Change {
         match self {
             Self::Holds(acl) => Change { key: encode_key(acl), value: Some(VALUE.to_le_bytes().into()) },
@@ -28,10 +28,10 @@ impl Entry {
         }
     }
 
-    /// Reads what was noted.
+    /// Decodes a changelog record.
     ///
     /// # Errors
-    /// [`Strange`] for what [`encode`](Self::encode) has never made.
+    /// [`RecordDecodeError`] if the record was not produced by [`encode`](Self::encode).
     pub(crate) fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Self, Strange> {
         let acl = decode_acl(after_version(key, KEY, MALFORMED)?).ok_or(MALFORMED)?;
         match value {
@@ -41,7 +41,7 @@ impl Entry {
     }
 }
 
-/// F-24: version, Kafka's numbers, host, length of the resource's name, that name, principal to the end.
+/// Encodes the key (F-24): version, Kafka's wire codes, host, length-prefixed resource name, and the principal.
 fn encode_key(acl: &Acl) -> Vec<u8> {
     let Acl { resource, principal, host, operation, permission } = acl;
     let mut key = Vec::with_capacity(27 + resource.name.len() + principal.as_str().len());
@@ -52,7 +52,7 @@ fn encode_key(acl: &Acl) -> Vec<u8> {
         Some(IpAddr::V4(host)) => key.extend([&[4][..], &host.octets()].concat()),
         Some(IpAddr::V6(host)) => key.extend([&[6][..], &host.octets()].concat()),
     }
-    // A longer one does not fit into a record.
+    // A name longer than `u32::MAX` is rejected later, because it does not fit into a record.
     key.extend_from_slice(&u32::try_from(resource.name.len()).unwrap_or(u32::MAX).to_le_bytes());
     key.extend_from_slice(resource.name.as_bytes());
     key.extend_from_slice(principal.as_str().as_bytes());
@@ -113,14 +113,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_noted_is_read_back(acl in acls(), holds in any::<bool>()) {
+        fn acl_entry_round_trips(acl in acls(), holds in any::<bool>()) {
             let entry = if holds { Entry::Holds(acl) } else { Entry::Gone(acl) };
             let Change { key, value } = entry.encode();
             prop_assert_eq!(Entry::decode(&key, value.as_deref()), Ok(entry));
         }
 
         #[test]
-        fn any_bytes_are_an_entry_or_a_refusal(
+        fn decoding_arbitrary_bytes_does_not_panic(
             acl in acls(),
             bytes in proptest::collection::vec(any::<u8>(), 0..40),
             at in 0_usize..40,
@@ -133,8 +133,8 @@ mod tests {
     }
 
     #[test]
-    fn entries_have_the_bytes_that_the_format_says() {
-        // F-24, written down by hand.
+    fn acl_encoding_matches_format_spec() {
+        // The expected bytes are taken from F-24, not from the encoder.
         let acl = Acl::allow(Principal::user("a"), Operation::Read, Resource::topic("t").prefixed());
         let everywhere = [&[1, 0, 2, 4, 3, 3, 0, 1, 0, 0, 0, b't'][..], b"User:a"].concat();
         assert_eq!(Entry::Holds(acl.clone()).encode(), Change { key: everywhere, value: Some(vec![1, 0]) });
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_version_is_told_from_damage() {
+    fn newer_version_is_distinguished_from_corruption() {
         let key = Entry::Gone(Acl::deny(Principal::everybody(), Operation::All, Resource::CLUSTER)).encode().key;
         assert_eq!(Entry::decode(&[2, 0], None), Err(Strange::Version { found: 2, supported: 1 }));
         assert_eq!(Entry::decode(&key, Some(&[2, 0])), Err(Strange::Version { found: 2, supported: 1 }));

@@ -1,4 +1,4 @@
-//! The quotas of a broker as they are stored, listed and changed.
+//! The quota table, and the public API for listing and changing quotas.
 
 pub(crate) mod record;
 
@@ -14,14 +14,14 @@ use crate::broker::state_store::quotas::record::Entry;
 use crate::broker::state_store::table::{Ledger, Table};
 use crate::common::error::{Error, Result};
 
-/// The quotas of a broker: see [`Broker::quotas`](crate::Broker::quotas).
+/// A handle for managing a broker's quotas. See [`Broker::quotas`](crate::Broker::quotas).
 #[derive(Clone)]
 pub struct Quotas {
     ledger: Arc<Ledger<Tariff>>,
     caller: Caller,
 }
 
-/// The limiter's quotas, as a ledger keeps them.
+/// Adapter that exposes the quota manager's quotas as a state store table.
 #[derive(Debug)]
 pub(crate) struct Tariff(pub(crate) Arc<Limiter>);
 
@@ -30,10 +30,10 @@ impl Quotas {
         Self { ledger: Arc::clone(ledger), caller: caller.clone() }
     }
 
-    /// All that there are.
+    /// Returns all configured quotas.
     ///
     /// # Errors
-    /// [`Error::Denied`] to whoever may not `DescribeConfigs` of the cluster.
+    /// [`Error::Denied`] without `DescribeConfigs` permission on the cluster.
     #[doc(alias = "describeClientQuotas")]
     pub fn list(&self) -> Result<Vec<(QuotaEntity, Quota)>> {
         self.caller.check(Operation::DescribeConfigs, &Resource::CLUSTER)?;
@@ -41,23 +41,28 @@ impl Quotas {
         Ok(self.ledger.table().0.with_quotas(all))
     }
 
-    /// Gives somebody a quota instead of the one they had, at once, also for handles and connections that are open; one
-    /// without any limit takes it away. Returns when that is on the disk. What anybody had used up is forgotten.
+    /// Sets or replaces the quota of `entity` and blocks until the change is durable. A quota without any limit removes
+    /// the entity's quota.
+    ///
+    /// The change takes effect immediately, including for open handles and connections. It resets the recorded usage of
+    /// all entities.
     ///
     /// # Errors
-    /// [`Error::Denied`] to whoever may not `AlterConfigs` of the cluster. [`Error::InvalidConfig`] for an empty name,
-    /// and for no requests at all: a denial is what an [ACL](crate::Acl) is for. [`Error::Closed`],
-    /// [`Error::StorageFull`], [`Error::Io`]: nothing has changed. [`Error::Fenced`]: it holds, and may not after a power
-    /// cut. [`Error::Timeout`] without most nodes of a cluster: it may hold yet.
+    /// - [`Error::Denied`] without `AlterConfigs` permission on the cluster.
+    /// - [`Error::InvalidConfig`] for an empty client ID or a request rate of 0. Use an [ACL](crate::Acl) to deny
+    ///   requests.
+    /// - [`Error::Closed`], [`Error::StorageFull`] or [`Error::Io`]. Nothing has changed.
+    /// - [`Error::Fenced`] if the fsync failed. The quota is in effect but may be lost in a power failure.
+    /// - [`Error::Timeout`] if the cluster has no quorum. The quota may still take effect.
     #[doc(alias = "alterClientQuotas")]
     pub fn set(&self, entity: QuotaEntity, quota: Quota) -> Result<()> {
         self.alter([(entity, |old: &mut Quota| *old = quota)])
     }
 
-    /// Changes some quotas together.
+    /// Changes several quotas in one update.
     ///
     /// # Errors
-    /// As [`set`](Self::set).
+    /// See [`set`](Self::set).
     pub(crate) fn alter<F: Fn(&mut Quota)>(&self, changes: impl IntoIterator<Item = (QuotaEntity, F)>) -> Result<()> {
         self.caller.check(Operation::AlterConfigs, &Resource::CLUSTER)?;
         let changes: Vec<_> = changes.into_iter().collect();
@@ -83,10 +88,10 @@ fn check(entity: &QuotaEntity, quota: &Quota) -> Result<()> {
         Err(Error::InvalidConfig { setting, value: value.into(), limit: limit.into() })
     };
     if is_nameless {
-        return refuse("client.id", "\"\"", "a quota is for a client with a name, or for each");
+        return refuse("client.id", "\"\"", "the client ID must not be empty; name a client or set the default quota");
     }
     if quota.requests == Some(0) {
-        return refuse("request_rate", "0", "at least 1 is allowed; an ACL denies requests");
+        return refuse("request_rate", "0", "the rate must be at least 1; use an ACL to deny requests");
     }
     Ok(())
 }
@@ -124,7 +129,7 @@ impl Table for Tariff {
     }
 }
 
-/// Has the linger thread wake tasks whose time has come.
+/// Lets the linger timer wake the tasks whose throttle time has passed.
 impl Holder for Limiter {
     fn submit_held(&self) {}
 

@@ -1,4 +1,4 @@
-//! Entries of the log of quotas: what they say, as bytes, and back (F-25).
+//! Encoding and decoding of quota changelog records (F-25).
 
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::quota::{Quota, QuotaEntity};
@@ -14,14 +14,14 @@ const OF_CLIENT: u8 = 2; // F-25
 const OF_PRINCIPAL_CLIENT: u8 = 3; // F-25
 const OF_TOPIC: u8 = 4; // F-25
 
-/// F-25: instead of a length, each that has no quota of its own.
+/// The name length that denotes the default quota, which applies to entities without their own (F-25).
 const EACH: u32 = u32::MAX;
-/// F-25
+/// The encoding of an absent limit (F-25).
 const NO_LIMIT: u64 = u64::MAX;
 
-const MALFORMED: Strange = Strange::Malformed("it is not a quota");
+const MALFORMED: Strange = Strange::Malformed("the record is not a valid quota");
 
-/// What somebody's quota is from here on; `None`: they have none any more.
+/// The new quota of an entity. `None` removes the quota.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Entry {
     pub(crate) entity: QuotaEntity,
@@ -29,15 +29,15 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// The entry as it is noted.
+    /// Encodes the entry as a changelog record.
     pub(crate) fn encode(&self) -> Change {
         Change { key: encode_entity(&self.entity), value: self.quota.as_ref().map(encode_quota) }
     }
 
-    /// Reads what was noted.
+    /// Decodes a changelog record.
     ///
     /// # Errors
-    /// [`Strange`] for what [`encode`](Self::encode) has never made.
+    /// [`RecordDecodeError`] if the record was not produced by [`encode`](Self::encode).
     pub(crate) fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Self, Strange> {
         let entity = decode_entity(after_version(key, KEY, MALFORMED)?).ok_or(MALFORMED)?;
         let quota =
@@ -46,7 +46,7 @@ impl Entry {
     }
 }
 
-/// F-25: version, kind, names.
+/// Encodes the record key (F-25): version, entity kind and names.
 fn encode_entity(entity: &QuotaEntity) -> Vec<u8> {
     let principal = |who: &Option<Principal>| encode_name(who.as_ref().map(Principal::as_str));
     let client = |name: &Option<String>| encode_name(name.as_deref());
@@ -59,15 +59,15 @@ fn encode_entity(entity: &QuotaEntity) -> Vec<u8> {
     [&KEY.to_le_bytes()[..], &[kind], &names].concat()
 }
 
-/// F-25: length, UTF-8.
+/// Encodes a name as its length followed by UTF-8 bytes, or `None` as the default-quota marker (F-25).
 fn encode_name(name: Option<&str>) -> Vec<u8> {
     let Some(name) = name else { return EACH.to_le_bytes().into() };
-    // A longer one does not fit into a record.
+    // A name longer than `u32::MAX` is rejected later, because it does not fit into a record.
     let len = u32::try_from(name.len()).unwrap_or(EACH);
     [&len.to_le_bytes()[..], name.as_bytes()].concat()
 }
 
-/// F-25: version, three limits.
+/// Encodes the record value (F-25): version and the three limits.
 fn encode_quota(quota: &Quota) -> Vec<u8> {
     let Quota { produce_bytes, fetch_bytes, requests } = quota;
     let limits = [produce_bytes, fetch_bytes, requests].map(|limit| limit.unwrap_or(NO_LIMIT).to_le_bytes());
@@ -128,13 +128,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_noted_is_read_back(entry in entries()) {
+        fn quota_entry_round_trips(entry in entries()) {
             let Change { key, value } = entry.encode();
             prop_assert_eq!(Entry::decode(&key, value.as_deref()), Ok(entry));
         }
 
         #[test]
-        fn any_bytes_are_an_entry_or_a_refusal(
+        fn decoding_arbitrary_bytes_does_not_panic(
             entry in entries(),
             bytes in proptest::collection::vec(any::<u8>(), 0..40),
             at in 0_usize..40,
@@ -146,8 +146,8 @@ mod tests {
     }
 
     #[test]
-    fn entries_have_the_bytes_that_the_format_says() {
-        // F-25, written down by hand.
+    fn quota_encoding_matches_format_spec() {
+        // The expected bytes are taken from F-25, not from the encoder.
         let entity = QuotaEntity::PrincipalClient(Some(Principal::user("a")), None);
         let quota = Quota { produce_bytes: Some(258), fetch_bytes: None, requests: Some(0) };
         let key = [&[1, 0, 3, 6, 0, 0, 0][..], b"User:a", &[0xff; 4]].concat();
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_version_is_told_from_damage() {
+    fn newer_version_is_distinguished_from_corruption() {
         let key = Entry { entity: QuotaEntity::Topic(None), quota: None }.encode().key;
         assert_eq!(Entry::decode(&[2, 0], None), Err(Strange::Version { found: 2, supported: 1 }));
         assert_eq!(Entry::decode(&key, Some(&[2, 0])), Err(Strange::Version { found: 2, supported: 1 }));
