@@ -299,7 +299,7 @@ impl BrokerBuilder {
     /// ```
     ///
     /// # Errors
-    /// As [`Broker::backup`], and [`Error::NotADataDirectory`] if no broker could open the directory.
+    /// The errors of [`Broker::backup`], and [`Error::NotADataDirectory`] if the source is not a valid data directory.
     pub fn backup(self, target: impl AsRef<Path>) -> Result<BackupReport> {
         let Self { data_dir, fs, backup_fs, on_damage, min_free, .. } = self;
         let source = absolute_dir(&*fs, data_dir)?;
@@ -309,7 +309,7 @@ impl BrokerBuilder {
     /// Opens the broker.
     ///
     /// # Errors
-    /// As [`Broker::open`], and [`Error::InvalidConfig`] if no directory was given.
+    /// The errors of [`Broker::open`], and [`Error::InvalidConfig`] if no directory was set or a setting is out of range.
     pub fn open(self) -> Result<Broker> {
         let Self {
             data_dir,

@@ -1,7 +1,8 @@
-//! A group at work: its coordinator behind a lock, and the members' handles on it.
+//! An active group: its state machine behind a lock, and the members' handles to it.
 //!
-//! Nothing here waits for a member and no thread is needed: whoever polls, commits, joins or leaves moves the group on,
-//! and one that waits for records looks up when the next timeout is due. Only members that wait as tasks need a timer.
+//! No call waits for another member, and no background thread is required. Each poll, commit, join or leave advances
+//! the group, and a member that blocks for records wakes up at the next timeout. Only members that wait asynchronously
+//! need the timer thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -26,22 +27,22 @@ use crate::platform::time::Deadline;
 use crate::platform::worker::Worker;
 use crate::ring::Notify;
 
-/// A group as it stands, for those who look and change nothing.
+/// A read-only snapshot of an active group.
 pub(crate) struct Look {
     pub(crate) group: GroupDescription,
-    /// Where partitions were begun that it may have committed nothing for.
+    /// The offsets at which the group started in partitions that had no committed offset.
     pub(crate) begun: BTreeMap<TopicIdPartition, Offset>,
 }
 
-/// The thread that looks after groups whose members wait as tasks.
+/// The thread that checks the timeouts of groups whose members wait asynchronously.
 pub(crate) type Timer = Worker<Weak<LiveGroup>>;
 
-/// A timer thread to be.
+/// Creates the timer. Its thread starts on first use.
 pub(crate) fn timer() -> Timer {
     Worker::new("headwater-group", |group: Weak<LiveGroup>| group.upgrade().iter().for_each(|group| group.look_after()))
 }
 
-/// A group that somebody reads for.
+/// A consumer group that is in memory because it has members.
 #[derive(Debug)]
 pub(crate) struct LiveGroup {
     name: String,
@@ -49,36 +50,37 @@ pub(crate) struct LiveGroup {
     store: Arc<MembershipStore>,
     registry: Arc<Registry>,
     timer: Arc<Timer>,
-    /// Rises with whatever may concern another member. Stored under `state` only.
+    /// Increases with every change that may affect a member. Written only under the `state` lock.
     version: AtomicU64,
     news: Notify,
-    /// Guards the group, and the order of commits and handovers: a commit is noted under it, so that none comes after
-    /// its partition has gone to another. The offsets' table and the pen of their log are taken while it is held.
+    /// Guards the group, and orders commits with ownership changes: a commit is appended under this lock, so it cannot
+    /// land after its partition has moved to another member. Lock order: this lock, the offsets table, then the offsets
+    /// topic's append lock.
     state: Mutex<State>,
 }
 
 #[derive(Debug)]
 struct State {
     coordinator: Coordinator,
-    /// Members that wait for records: alive, though they do not poll. By how many waits.
+    /// Members that are waiting for records, each with its number of waits. They count as alive without polling.
     waiting: BTreeMap<MemberId, usize>,
-    /// Where partitions were begun that have no committed offset: whoever has them next begins there too, and not at
-    /// an end that has moved on meanwhile.
+    /// Start offsets of partitions that have no committed offset. The next owner starts at the same offset, so that it
+    /// does not skip to a newer log end.
     begun: BTreeMap<TopicIdPartition, Offset>,
     topics: Topics,
     topics_version: Option<u64>,
-    /// When the timer comes by, in the clock's uptime.
+    /// Uptime at which the timer is scheduled to fire.
     timer_due: Option<Duration>,
-    /// Those of whom nobody was told yet.
+    /// Evictions for which no alert has been raised yet.
     evicted: Vec<Evicted>,
-    /// The seat numbers of a cluster's in-process members.
+    /// Session IDs of a cluster's in-process members.
     seats: BTreeMap<MemberId, u64>,
-    /// The coordinator's revision when the group was last stored.
+    /// The state machine's revision when the group was last persisted.
     saved: Option<u64>,
 }
 
 impl LiveGroup {
-    /// `generation` is the last that it may have had elsewhere.
+    /// Creates a group without members. `generation` is the highest that an earlier coordinator may have reached.
     pub(crate) fn new(
         name: &str,
         generation: u32,
@@ -112,7 +114,7 @@ impl LiveGroup {
         }
     }
 
-    /// Joins as `spec` says.
+    /// Adds a member to the group.
     ///
     /// # Errors
     /// [`Error::InconsistentGroup`].
@@ -120,10 +122,10 @@ impl LiveGroup {
         self.join_by(|coordinator, now, topics| coordinator.join(now, spec, topics))
     }
 
-    /// The same for one that was evicted: see [`Coordinator::rejoin`].
+    /// Adds a member that was evicted earlier.
     ///
     /// # Errors
-    /// As [`Coordinator::rejoin`].
+    /// The errors of [`GroupStateMachine::rejoin`].
     pub(crate) fn rejoin(self: &Arc<Self>, spec: JoinSpec) -> Result<Arc<Membership>> {
         self.join_by(|coordinator, now, topics| coordinator.rejoin(now, spec, topics))
     }
@@ -133,7 +135,7 @@ impl LiveGroup {
         join: impl FnOnce(&mut Coordinator, Duration, &Topics) -> Result<MemberId>,
     ) -> Result<Arc<Membership>> {
         let id = self.with(|state, now| {
-            // Whoever is late has no say in it.
+            // Evict timed-out members first, so that they cannot make the join fail.
             state.tick(now);
             self.topics(state, now);
             join(&mut state.coordinator, now, &state.topics)
@@ -141,8 +143,8 @@ impl LiveGroup {
         Ok(Arc::new(Membership { group: Arc::clone(self), id }))
     }
 
-    /// Restores the stored members to which `lease` gives one. Returns the seat number, if any, and the handle of each
-    /// member that is not away.
+    /// Restores the stored members for which `lease` returns a duration. Returns the session ID, if any, and the handle
+    /// of each restored member, except for static members that have left.
     pub(crate) fn restore(
         self: &Arc<Self>,
         stored: Ownership,
@@ -158,7 +160,7 @@ impl LiveGroup {
                 }
                 members.push((id, owner.member, lease));
             }
-            // In-process members that continue here do not say again where they began.
+            // Resumed in-process members do not resend their start offsets, so load those from the offsets table.
             if !state.seats.is_empty() {
                 state.begun.extend(self.offsets.starts_of(&self.name));
             }
@@ -176,18 +178,18 @@ impl LiveGroup {
     /// Saves the group and waits until its state is durable.
     ///
     /// # Errors
-    /// As [`save`](Self::save) and [`MembershipStore::until_durable`].
+    /// The errors of [`save`](Self::save) and [`MembershipStore::until_durable`].
     pub(crate) async fn persist(&self) -> Result<()> {
         self.save()?;
         self.store.until_durable(self.store.end_of(&self.name)).await
     }
 
-    /// Stores the members that can outlive this coordinator, if anything has changed. Does not wait for the disk.
+    /// Persists the members that can outlive this coordinator, if anything has changed. Does not wait for the disk.
     ///
-    /// Dropping a [`Membership`] stores nothing, because all of them are dropped when the broker closes.
+    /// Dropping a [`LocalMember`] persists nothing, because all of them are dropped when the broker closes.
     ///
     /// # Errors
-    /// As [`MembershipStore::update`].
+    /// The errors of [`MembershipStore::update`].
     pub(crate) fn save(&self) -> Result<()> {
         let State { coordinator, seats, saved, .. } = &mut *self.state.lock();
         if *saved == Some(coordinator.revision()) {
@@ -203,12 +205,12 @@ impl LiveGroup {
         Ok(())
     }
 
-    /// Has all members know that the group goes on elsewhere.
+    /// Evicts all members because the coordinator has moved to another node or term.
     pub(crate) fn end(&self) {
         self.with(|state, _| state.coordinator.end());
     }
 
-    /// Who the members are and what they own.
+    /// Evicts timed-out members, then returns the remaining members and their assignments.
     pub(crate) fn describe(&self) -> GroupDescription {
         self.with(|state, now| {
             state.tick(now);
@@ -217,8 +219,8 @@ impl LiveGroup {
         })
     }
 
-    /// Where the group has begun in each partition of its members' topics: at 0, where that is not known here. Clients
-    /// that come by the network begin where they like.
+    /// Returns the group's start offset in every partition of the subscribed topics. An unknown start offset is 0,
+    /// because Kafka clients choose their own without reporting it.
     pub(crate) fn begun(&self) -> BTreeMap<TopicIdPartition, Offset> {
         self.with(|state, now| {
             self.topics(state, now);
@@ -231,17 +233,17 @@ impl LiveGroup {
         })
     }
 
-    /// How it stands. Nobody is evicted for it, nor told anything.
+    /// Returns a snapshot of the group, without evicting or waking any member.
     pub(crate) fn look(&self) -> Look {
         let mut state = self.state.lock();
         state.touch_waiting(self.now());
         Look { group: state.coordinator.describe(), begun: state.begun.clone() }
     }
 
-    /// Does something while the group has no member: nobody becomes one meanwhile.
+    /// Runs `act` if the group has no members, and blocks joins until it returns.
     ///
     /// # Errors
-    /// [`Error::GroupNotEmpty`], and those of `act`.
+    /// [`Error::GroupNotEmpty`], or the error of `act`.
     pub(crate) fn while_empty<R>(&self, act: impl FnOnce() -> Result<R>) -> Result<R> {
         let mut state = self.state.lock();
         let members = state.coordinator.members();
@@ -249,13 +251,14 @@ impl LiveGroup {
             return Err(Error::GroupNotEmpty { group: self.name.clone(), members });
         }
         let done = act()?;
-        // What was begun without a committed offset is begun anew: there may be one now, or none any more.
+        // `act` may have set or deleted committed offsets, so the recorded start offsets no longer apply.
         state.begun.clear();
         Ok(done)
     }
 
-    /// Does something with the group, evicts who is late, and tells the others if it concerns them. In this order:
-    /// whoever comes late, and before anybody has noticed, is not.
+    /// Runs `act` under the group's lock, then evicts timed-out members and wakes the others if the group changed.
+    /// Because `act` runs first, a member that polls late stays in the group unless another call has already evicted
+    /// it.
     fn with<R>(&self, act: impl FnOnce(&mut State, Duration) -> R) -> R {
         let (result, has_evicted) = self.with_unsaved(act);
         if has_evicted {
@@ -265,7 +268,7 @@ impl LiveGroup {
         result
     }
 
-    /// As [`with`](Self::with), but never stores anything. Also returns whether a member was evicted.
+    /// Works like [`with`](Self::with) but persists nothing. Also returns whether a member was evicted.
     fn with_unsaved<R>(&self, act: impl FnOnce(&mut State, Duration) -> R) -> (R, bool) {
         let now = self.now();
         let (result, is_news, evicted) = {
@@ -275,10 +278,11 @@ impl LiveGroup {
             state.tick(now);
             let generation = state.coordinator.generation();
             if generation != before {
-                event!(target: "headwater::group::live", INFO, "a group shares out anew", group = self.name, generation = generation);
+                event!(target: "headwater::group::live", INFO, "group rebalanced", group = self.name, generation = generation);
             }
             let version = state.coordinator.version();
-            // Relaxed, twice: written under the lock; who reads it without has armed `news`, whose fences order it.
+            // Relaxed, twice: writes happen under the lock. Lock-free readers register with `changed` first, whose
+            // fences order the load.
             let is_news = version != self.version.load(Ordering::Relaxed);
             self.version.store(version, Ordering::Relaxed);
             (result, is_news, std::mem::take(&mut state.evicted))
@@ -294,7 +298,7 @@ impl LiveGroup {
         (result, has_evicted)
     }
 
-    /// Has the group know which topics there are.
+    /// Refreshes the group's topic metadata if any topic has changed.
     fn topics(&self, state: &mut State, now: Duration) {
         let version = self.registry.version();
         if state.topics_version == Some(version) {
@@ -307,23 +311,23 @@ impl LiveGroup {
         state.coordinator.topics_changed(now, &state.topics);
     }
 
-    /// Whether somebody may be late.
+    /// Returns whether a member may have timed out.
     pub(crate) fn is_due(&self) -> bool {
         self.state.lock().coordinator.is_due(self.now())
     }
 
-    /// Evicts who is late, though nobody polls.
+    /// Evicts timed-out members, without needing a poll.
     pub(crate) fn evict_late(&self) {
         self.with(|_, _| ());
     }
 
-    /// Evicts who is to be evicted, for members that wait as tasks, and sees to the next time.
+    /// Handles the timer: evicts timed-out members and schedules the next check.
     fn look_after(self: &Arc<Self>) {
         self.with(|state, _| state.timer_due = None);
         self.set_timer();
     }
 
-    /// Has somebody look up when the next timeout is due, if a member waits.
+    /// Schedules the timer for the group's next deadline, if any member is waiting for records.
     fn set_timer(self: &Arc<Self>) {
         if !self.registry.home().fs.allows_threads() {
             return;
@@ -345,7 +349,7 @@ impl LiveGroup {
 }
 
 impl State {
-    /// Evicts who is late. Whoever waits for records is alive.
+    /// Evicts timed-out members. Members that are waiting for records count as having just polled.
     fn tick(&mut self, now: Duration) {
         if !self.coordinator.is_due(now) {
             return;
@@ -361,10 +365,10 @@ impl State {
     }
 }
 
-/// Timeouts are looked after no more often than this.
+/// Shortest interval between two timeout checks.
 const TICK: Duration = Duration::from_millis(1);
 
-/// A consumer's place in a group: left when it is dropped.
+/// A member's handle to a group that this broker coordinates. Dropping it leaves the group.
 #[derive(Debug)]
 pub(crate) struct Membership {
     group: Arc<LiveGroup>,
@@ -372,28 +376,28 @@ pub(crate) struct Membership {
 }
 
 impl Membership {
-    /// The group's name.
+    /// Returns the group's name.
     pub(crate) fn group(&self) -> &str {
         &self.group.name
     }
 
-    /// How it is called in the group.
+    /// Returns the member ID.
     pub(crate) fn id(&self) -> MemberId {
         self.id
     }
 
-    /// The group's news, for whoever waits.
+    /// Returns the notifier that fires when the group changes.
     pub(crate) fn news(&self) -> &Notify {
         &self.group.news
     }
 
-    /// Rises with the group's news.
+    /// Returns a counter that increases whenever the group changes.
     pub(crate) fn version(&self) -> u64 {
-        // Relaxed: asked after `news` was armed, whose fences order it.
+        // Relaxed: callers register with `changed` first, whose fences order the load.
         self.group.version.load(Ordering::Relaxed)
     }
 
-    /// A sign of life; says what there is to do.
+    /// Records a heartbeat and returns the assignment changes since the last one.
     ///
     /// # Errors
     /// [`Error::Evicted`].
@@ -404,7 +408,7 @@ impl Membership {
         })
     }
 
-    /// Takes up a restored member; see [`Coordinator::resume`].
+    /// Resumes a restored member. See [`GroupStateMachine::resume`].
     ///
     /// # Errors
     /// [`Error::Evicted`].
@@ -415,19 +419,19 @@ impl Membership {
         })
     }
 
-    /// Marks the member as an in-process consumer of a cluster, which is stored under its seat number.
+    /// Marks the member as an in-process consumer of a cluster, so that it is persisted with its session ID.
     pub(crate) fn set_seat(&self, seat: u64) {
         let mut state = self.group.state.lock();
         state.seats.insert(self.id, seat);
         state.saved = None;
     }
 
-    /// Returns the group that it is a member of.
+    /// Returns the member's group.
     pub(crate) fn live_group(&self) -> &Arc<LiveGroup> {
         &self.group
     }
 
-    /// Wants other topics.
+    /// Replaces the member's subscription.
     ///
     /// # Errors
     /// [`Error::Evicted`].
@@ -438,7 +442,7 @@ impl Membership {
         })
     }
 
-    /// The same for a guest, with the assignor that it would have.
+    /// Replaces a Kafka client's subscription and preferred assignor.
     ///
     /// # Errors
     /// [`Error::Evicted`].
@@ -449,24 +453,24 @@ impl Membership {
         })
     }
 
-    /// Gives partitions up: another may have them now.
+    /// Releases revoked partitions, so that other members can be assigned them.
     pub(crate) fn release(&self, partitions: &[TopicIdPartition]) {
         if !partitions.is_empty() {
-            // Who was evicted has nothing left to give.
+            // The error is ignored, because an evicted member owns no partitions.
             let _ = self.group.with(|state, _| state.coordinator.release(self.id, partitions));
         }
     }
 
-    /// Where the group goes on in a partition, if it has committed there.
+    /// Returns the group's committed offset in a partition, if there is one.
     pub(crate) fn committed(&self, (topic, partition): TopicIdPartition) -> Option<Offset> {
         self.group.offsets.committed(&self.group.name, topic, partition)
     }
 
-    /// Where the group goes on: at what it has committed; else where it began while it is alive; else at `start`, and
-    /// that is where it has begun.
+    /// Returns the offset at which to start consuming a partition. This is the committed offset, or else the start
+    /// offset that the active group recorded earlier. If neither exists, calls `start` and records its result.
     ///
     /// # Errors
-    /// Those of `start`.
+    /// The error of `start`.
     pub(crate) fn begin(&self, place: TopicIdPartition, start: impl FnOnce() -> Result<Offset>) -> Result<Offset> {
         if let Some(committed) = self.committed(place) {
             return Ok(committed);
@@ -474,22 +478,23 @@ impl Membership {
         if let Some(begun) = self.begun(place) {
             return Ok(begun);
         }
-        // It may read files: not under the lock. The partition is this member's, so nobody else begins it.
+        // `start` may read files, so it runs without the lock. There is no race, because this member owns the
+        // partition.
         let offset = start()?;
         self.group.state.lock().begun.insert(place, offset);
         Ok(offset)
     }
 
-    /// Where the group has begun in a partition while it is alive, if it has.
+    /// Returns the start offset that the active group recorded for a partition, if any.
     pub(crate) fn begun(&self, place: TopicIdPartition) -> Option<Offset> {
         self.group.state.lock().begun.get(&place).copied()
     }
 
-    /// Notes in the page cache how far the group has come, in those partitions that are this member's. What is to be
-    /// synced, and why the others were refused, if any were.
+    /// Appends commits for the partitions that this member owns, without an fsync. Returns the changelog offset to wait
+    /// for, and the error for the first partition that the member does not own.
     ///
     /// # Errors
-    /// [`Error::Evicted`], or as an append: nothing was noted then.
+    /// [`Error::Evicted`] or an append error. No offset is committed in that case.
     pub(crate) fn commit(&self, commits: &[Commit]) -> Result<(Offset, Option<Error>)> {
         self.group.with(|state, _| {
             let (allowed, refusal) = state.allow(self.id, commits)?;
@@ -497,10 +502,11 @@ impl Membership {
         })
     }
 
-    /// Commits in one decision with parcels, if all partitions are this member's. What is to be waited for.
+    /// Commits offsets and appends `parcels` in one Raft entry, if this member owns all the committed partitions.
+    /// Returns the changelog offset to wait for.
     ///
     /// # Errors
-    /// [`Error::Evicted`], whatever was wrong: nothing was noted or sent.
+    /// Any failure evicts the member and returns [`Error::Evicted`] (ATOMIC-4). Nothing is committed or appended.
     pub(crate) fn commit_with(&self, commits: &[Commit], parcels: &[Parcel]) -> Result<Offset> {
         let checked = check_parcels(parcels);
         self.group.with(|state, now| {
@@ -511,11 +517,11 @@ impl Membership {
         })
     }
 
-    /// Notes what a guest commits, but not for partitions that a consumer of this process has. Which were noted, and
-    /// what is to be synced.
+    /// Appends a Kafka client's commits, except for partitions that a native consumer owns. Returns the changelog
+    /// offset to wait for, and whether each commit was accepted.
     ///
     /// # Errors
-    /// As [`commit`](Self::commit).
+    /// The errors of [`commit`](Self::commit).
     pub(crate) fn note(&self, notes: &[Note<'_>]) -> Result<(Offset, Vec<bool>)> {
         self.group.with(|state, _| {
             let is_free = |note: &Note<'_>| {
@@ -528,56 +534,58 @@ impl Membership {
         })
     }
 
-    /// Leaves, as dropping does. A static member's assignment is kept for its session timeout.
+    /// Leaves the group, as dropping does. A static member's assignment is kept for its session timeout.
     pub(crate) fn leave(&self) {
         self.group.with_unsaved(|state, now| state.coordinator.leave(now, self.id));
     }
 
-    /// Leaves for good, also under a static name.
+    /// Leaves the group permanently. Even a static member's assignment is not kept.
     pub(crate) fn dismiss(&self) {
         self.group.with(|state, now| state.coordinator.dismiss(now, self.id));
     }
 
-    /// Whether it is a member still.
+    /// Returns whether the member is still active in the group.
     pub(crate) fn is_here(&self) -> bool {
         self.group.state.lock().coordinator.is_here(self.id)
     }
 
-    /// Evicts who is late, though nobody polls.
+    /// Evicts the group's timed-out members, without needing a poll.
     pub(crate) fn tick(&self) {
         self.group.evict_late();
     }
 
-    /// Whether it has yet to get something that a consumer of this process is about to give up.
+    /// Returns whether this member lacks part of its target assignment while a native consumer still has partitions to
+    /// release.
     pub(crate) fn waits_for_hosts(&self) -> bool {
         self.group.with(|state, _| state.coordinator.waits_for_hosts(self.id))
     }
 
-    /// The offsets' own log, to be waited for.
+    /// Returns the committed offsets, whose changelog callers use to wait for durability.
     pub(crate) fn offsets(&self) -> &Offsets {
         &self.group.offsets
     }
 
-    /// Waits from now on, until the guard is dropped: it counts as alive meanwhile.
+    /// Marks the member as waiting for records until the guard is dropped. A waiting member does not hit its poll
+    /// timeout.
     pub(crate) fn wait(self: &Arc<Self>) -> Waits {
         *self.group.state.lock().waiting.entry(self.id).or_default() += 1;
         Waits { member: Arc::clone(self) }
     }
 
-    /// When the group is to be looked after next.
+    /// Returns the time at which the group's timeouts must next be checked.
     pub(crate) fn deadline(&self) -> Deadline {
         let due = self.group.state.lock().coordinator.next_deadline();
         due.map_or_else(Deadline::never, |due| Deadline::after(due.saturating_sub(self.group.now()).max(TICK)))
     }
 
-    /// Has a thread look after the group, for a member that waits as a task.
+    /// Schedules the timer thread to check the group's timeouts, on behalf of a member that waits asynchronously.
     pub(crate) fn set_timer(&self) {
         self.group.set_timer();
     }
 }
 
 impl State {
-    /// Those commits that are the member's to make, and why another is not.
+    /// Returns the commits for partitions that `member` owns, and the error for the first one that it does not own.
     fn allow(&self, member: MemberId, commits: &[Commit]) -> Result<(Vec<Commit>, Option<Error>)> {
         let mut refusal = None;
         let mut allowed = Vec::with_capacity(commits.len());
@@ -599,7 +607,7 @@ impl Drop for Membership {
     }
 }
 
-/// A member that waits for records.
+/// Guard that keeps a local member alive while it waits for records.
 #[derive(Debug)]
 pub(crate) struct Waits {
     member: Arc<Membership>,
@@ -610,7 +618,7 @@ impl Drop for Waits {
         let group = &self.member.group;
         let now = group.now();
         let mut state = group.state.lock();
-        // It was alive up to now.
+        // The poll timeout starts again when the wait ends.
         state.coordinator.touch(now, self.member.id);
         if let Some(waits) = state.waiting.get_mut(&self.member.id) {
             *waits -= 1;

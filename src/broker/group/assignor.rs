@@ -1,9 +1,8 @@
-//! Who reads what: partitions shared out among the members of a group.
+//! Partition assignors: pure functions of the members, their subscriptions and their current partitions.
 //!
-//! Pure functions of the members, what they subscribe to, and what they have. `Range` and `RoundRobin` give exactly
-//! what Kafka's assignors of these names give; `Sticky` and `CooperativeSticky` keep what Kafka's promise: the numbers
-//! differ by at most one, or whoever has two fewer than another may not read what that one has; and no partition
-//! changes hands for anything but that.
+//! `Range` and `RoundRobin` produce exactly the same assignments as Kafka's assignors of those names. `Sticky` and
+//! `CooperativeSticky` give Kafka's guarantees. Partition counts differ by at most one, except where the member with
+//! fewer does not subscribe to any topic of the member with more. Partitions move only to reach that balance.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -13,22 +12,23 @@ use crate::broker::group::topic_metadata::{TopicIdPartition, TopicShape, Topics}
 use crate::common::config::Assignor;
 use crate::common::types::TopicId;
 
-/// A member that wants its share.
+/// One member's input to an assignor.
 #[derive(Debug)]
 pub(crate) struct Claim<'a> {
     pub(crate) id: MemberId,
-    /// Its static name.
+    /// The static member name (`group.instance.id`).
     pub(crate) instance: Option<&'a str>,
-    /// What it subscribes to; topics that there are not count for nothing.
+    /// The subscribed topics. Topics that do not exist are ignored.
     pub(crate) topics: &'a BTreeSet<TopicId>,
-    /// What it has, and would keep.
+    /// Partitions that the member owns and would prefer to keep.
     pub(crate) held: Vec<TopicIdPartition>,
-    /// What was meant for it, and it does not have yet. It goes before anything is taken away that somebody has. No
-    /// partition is named twice, in all claims together.
+    /// Partitions in the member's previous target that it does not own yet. Balancing moves these before any owned
+    /// partition. Across all members, no partition appears twice in `held` and `pending`.
     pub(crate) meant: Vec<TopicIdPartition>,
 }
 
-/// Shares out every partition of every topic that somebody subscribes to; returns each claim's share, in order.
+/// Assigns every partition of every subscribed topic. Returns one sorted assignment per member, in the order of
+/// `claims`.
 pub(crate) fn assign(assignor: Assignor, claims: &[Claim<'_>], topics: &Topics) -> Vec<Vec<TopicIdPartition>> {
     let table = Table::new(claims, topics);
     let mut shares = match assignor {
@@ -40,20 +40,20 @@ pub(crate) fn assign(assignor: Assignor, claims: &[Claim<'_>], topics: &Topics) 
     shares
 }
 
-/// Who may read what, with small numbers for members and topics.
+/// The subscriptions in indexed form: for each topic, the members that subscribe to it.
 struct Table<'a> {
     claims: &'a [Claim<'a>],
-    /// Places in `claims`, in Kafka's order: static members first, by name, then the others by id.
+    /// Indexes into `claims`, in Kafka's order: static members by name, then the others by ID.
     order: Vec<usize>,
-    /// In the order of their names.
+    /// The subscribed topics, sorted by name.
     rows: Vec<Row>,
 }
 
-/// One topic.
+/// One topic and its subscribers.
 struct Row {
     id: TopicId,
     partitions: u32,
-    /// Those who subscribe to it, as places in `claims`, in Kafka's order. There is at least one.
+    /// The topic's subscribers, as indexes into `claims` in Kafka's order. Never empty.
     readers: Vec<usize>,
 }
 
@@ -80,7 +80,8 @@ impl<'a> Table<'a> {
     }
 }
 
-/// Each topic cut into runs, one a reader; the first readers' are longer by one where it does not come out even.
+/// Splits each topic into one contiguous range per subscriber. If the split is uneven, the first subscribers get one
+/// extra partition.
 fn range(table: &Table<'_>) -> Vec<Vec<TopicIdPartition>> {
     let mut shares = table.no_shares();
     for row in &table.rows {
@@ -96,7 +97,7 @@ fn range(table: &Table<'_>) -> Vec<Vec<TopicIdPartition>> {
     shares
 }
 
-/// All partitions in a row, and all members in a circle, which goes on from where the last partition was taken.
+/// Assigns all partitions in order, cycling through the members and skipping those that do not subscribe to the topic.
 fn round_robin(table: &Table<'_>) -> Vec<Vec<TopicIdPartition>> {
     let mut shares = table.no_shares();
     let mut circle = table.order.iter().copied().cycle();
@@ -104,24 +105,24 @@ fn round_robin(table: &Table<'_>) -> Vec<Vec<TopicIdPartition>> {
         let mut reads = vec![false; table.claims.len()];
         row.readers.iter().for_each(|&reader| reads[reader] = true);
         for partition in 0..row.partitions {
-            let taker = circle.find(|&at| reads[at]).expect("a row has a reader, who comes by in the circle");
+            let taker = circle.find(|&at| reads[at]).expect("every topic in the table has a subscriber");
             shares[taker].push((row.id, partition));
         }
     }
     shares
 }
 
-/// What is held or meant for somebody stays there; the rest goes to who has least; then partitions move from who has
-/// most to who has least, as long as that is two fewer, and what is only meant moves first. So nobody loses what it
-/// holds without need, where all subscribe to the same.
+/// Computes a sticky assignment. Owned and pending partitions stay with their member, and unassigned ones go to the
+/// least loaded member. Partitions then move from the most to the least loaded member while their counts differ by two
+/// or more, pending ones first. With identical subscriptions, this moves as few owned partitions as possible.
 fn sticky(table: &Table<'_>) -> Vec<Vec<TopicIdPartition>> {
     let mut loads = vec![0; table.claims.len()];
     let mut pools = pools(table, &mut loads);
-    // Who has little choice is served first: later pools can even out what these could not.
+    // Assign the pools with the fewest subscribers first, so that later pools can correct the imbalance.
     pools.sort_by_key(|pool| pool.readers.len());
     pools.iter_mut().for_each(|pool| pool.hand_out(&mut loads));
-    // Every move makes the loads more even, so there is a last one. One round does where there is one pool.
-    // Not `any`: every pool has its turn in a round.
+    // The loop ends because every move improves the balance. A single pool needs only one round. `any` would
+    // short-circuit, but every pool must be balanced in each round.
     while pools.iter_mut().filter_map(|pool| pool.even_out(&mut loads).then_some(())).count() > 0 {}
 
     let mut shares = table.no_shares();
@@ -133,28 +134,29 @@ fn sticky(table: &Table<'_>) -> Vec<Vec<TopicIdPartition>> {
     shares
 }
 
-/// The topics that the same members read: their partitions can be exchanged for one another.
+/// Topics that have the same subscribers, so that their partitions are interchangeable.
 struct Pool {
-    /// In Kafka's order.
+    /// The subscribers' indexes, in Kafka's order.
     readers: Vec<usize>,
-    /// What each reader has of this pool, from what stays longest to what goes first.
+    /// Each subscriber's partitions from this pool. The last partition of a stack is the first to move.
     stacks: Vec<Stack>,
     free: Vec<TopicIdPartition>,
 }
 
-/// What one reader has of a pool.
+/// One member's partitions from one pool.
 #[derive(Clone, Default)]
 struct Stack {
     partitions: Vec<TopicIdPartition>,
-    /// The first so many are held; nobody holds the others.
+    /// Number of leading partitions that the member already owns.
     held: usize,
 }
 
-/// Puts topics with the same readers together, with what is held of them and meant for somebody.
+/// Groups topics with the same subscribers into pools, places the owned and pending partitions, and counts them in
+/// `loads`.
 fn pools(table: &Table<'_>, loads: &mut [usize]) -> Vec<Pool> {
     let mut pools: Vec<Pool> = Vec::new();
     let mut by_readers: BTreeMap<&[usize], usize> = BTreeMap::new();
-    // Each topic's pool, and which of its partitions are taken.
+    // For each topic: its pool's index, and which partitions are already placed.
     let mut rows: BTreeMap<TopicId, (usize, Vec<bool>)> = BTreeMap::new();
     for row in &table.rows {
         let pool = *by_readers.entry(&row.readers).or_insert_with(|| {
@@ -170,7 +172,7 @@ fn pools(table: &Table<'_>, loads: &mut [usize]) -> Vec<Pool> {
             for partition in if is_held { &claim.held } else { &claim.meant } {
                 let Some((pool, taken)) = rows.get_mut(&partition.0) else { continue };
                 let (Some(place), Some(taken)) = (places[*pool][reader], taken.get_mut(partition.1 as usize)) else {
-                    continue; // not subscribed to, or not there any more
+                    continue; // the member unsubscribed, or the partition no longer exists
                 };
                 assert!(!std::mem::replace(taken, true), "{partition:?} is claimed twice");
                 let stack = &mut pools[*pool].stacks[place];
@@ -189,7 +191,7 @@ fn pools(table: &Table<'_>, loads: &mut [usize]) -> Vec<Pool> {
 }
 
 impl Stack {
-    /// Whether nobody holds what goes first.
+    /// Returns whether the next partition to move is one that the member does not own yet.
     fn has_spare(&self) -> bool {
         self.partitions.len() > self.held
     }
@@ -202,14 +204,14 @@ impl Stack {
 }
 
 impl Pool {
-    /// Each claim's place among the readers.
+    /// Maps each member's index to its position in `readers`, or to `None` if it is not a subscriber.
     fn places(&self, claims: usize) -> Vec<Option<usize>> {
         let mut places = vec![None; claims];
         self.readers.iter().enumerate().for_each(|(place, &reader)| places[reader] = Some(place));
         places
     }
 
-    /// Gives what nobody has to whoever has least.
+    /// Assigns each unassigned partition to the least loaded member.
     fn hand_out(&mut self, loads: &mut [usize]) {
         let mut least: BinaryHeap<_> =
             self.readers.iter().enumerate().map(|(place, &reader)| Reverse((loads[reader], place))).collect();
@@ -222,13 +224,14 @@ impl Pool {
         }
     }
 
-    /// Moves partitions from who has most to who has least, as long as that is two fewer. Whether any was moved.
+    /// Moves partitions from the most to the least loaded member while their counts differ by two or more. Returns
+    /// whether any moved.
     fn even_out(&mut self, loads: &mut [usize]) -> bool {
         if !self.is_uneven(loads) {
             return false;
         }
-        // Entries whose load is no longer so are passed over: a new one was put in for them. Of those who have most,
-        // who gives what nobody holds comes first.
+        // Heap entries with an outdated load are skipped, because each move pushes fresh ones. Among the most loaded
+        // members, one with a partition that it does not own yet gives first.
         let rank = |stack: &Stack, load, place| (load, stack.has_spare(), place);
         let places = || self.readers.iter().zip(&self.stacks).enumerate();
         let givers = places().filter(|(_, (_, stack))| !stack.partitions.is_empty());
@@ -244,7 +247,7 @@ impl Pool {
             } else if high < low + 2 {
                 break;
             } else {
-                let partition = self.stacks[giver].pop().expect("it was seen not to be empty");
+                let partition = self.stacks[giver].pop().expect("the stack was just checked to be non-empty");
                 self.stacks[taker].partitions.push(partition);
                 for (place, load) in [(giver, high - 1), (taker, low + 1)] {
                     loads[self.readers[place]] = load;
@@ -266,8 +269,8 @@ impl Pool {
 
 #[cfg(test)]
 mod tests {
-    //! What fails here in the field: a partition that nobody reads, or two do; members with more than their share; and
-    //! caches that are warmed anew at every rebalance because partitions wander about.
+    //! These tests guard against unassigned or doubly assigned partitions, unbalanced assignments, and needless
+    //! partition moves, which cost applications their caches.
 
     use proptest::collection::{btree_set, vec};
     use proptest::prelude::*;
@@ -275,7 +278,7 @@ mod tests {
     use super::*;
     use crate::common::types::TopicName;
 
-    /// Topics `t0`, `t1`, … with these numbers of partitions. Ids run against the names: the order is that of names.
+    /// Returns topics `t0`, `t1`, … with these partition counts. IDs descend, to check that assignors sort by name.
     fn topics(partitions: &[u32]) -> Topics {
         let shape = |(at, &partitions): (usize, &u32)| {
             let name = TopicName::new(&format!("t{at}")).expect("a good name");
@@ -288,7 +291,7 @@ mod tests {
         TopicId(1_000 - at as u128)
     }
 
-    /// A member that is to be: its id, its static name, the topics it subscribes to, what it holds.
+    /// An owned test version of `MemberSubscription`.
     #[derive(Clone, Debug)]
     struct Sketch {
         id: u64,
@@ -314,7 +317,7 @@ mod tests {
         assign(assignor, &claims.collect::<Vec<_>>(), topics)
     }
 
-    /// As Kafka's documents write shares: `t0p0 t1p1`.
+    /// Formats assignments in the notation of Kafka's documentation: `t0p0 t1p1`.
     fn shown(shares: &[Vec<TopicIdPartition>]) -> Vec<String> {
         let show = |share: &Vec<TopicIdPartition>| {
             let mut names: Vec<_> = share.iter().map(|(topic, p)| format!("t{}p{p}", 1_000 - topic.0)).collect();
@@ -331,14 +334,14 @@ mod tests {
     }
 
     #[test]
-    fn range_gives_what_kafkas_documents_say() {
+    fn range_matches_kafka_documentation_example() {
         let topics = topics(&[3, 3]);
         let shares = share_out(Assignor::Range, &[member(0, &[0, 1]), member(1, &[0, 1])], &topics);
         assert_eq!(shown(&shares), ["t0p0 t0p1 t1p0 t1p1", "t0p2 t1p2"]);
     }
 
     #[test]
-    fn members_that_come_back_under_their_static_names_in_another_order_find_their_shares() {
+    fn static_members_keep_assignments_after_rejoining_in_another_order() {
         let topics = topics(&[3, 3]);
         let named = |id, instance| Sketch { instance: Some(instance), ..member(id, &[0, 1]) };
         for assignor in [Assignor::Range, Assignor::RoundRobin] {
@@ -352,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn round_robin_gives_what_kafkas_documents_say() {
+    fn round_robin_matches_kafka_documentation_examples() {
         let shares = share_out(Assignor::RoundRobin, &[member(0, &[0, 1]), member(1, &[0, 1])], &topics(&[3, 3]));
         assert_eq!(shown(&shares), ["t0p0 t0p2 t1p1", "t0p1 t1p0 t1p2"]);
 
@@ -362,12 +365,16 @@ mod tests {
     }
 
     #[test]
-    fn sticky_gives_what_kafkas_documents_say_when_all_subscribe_to_the_same() {
+    fn sticky_matches_kafka_example_with_equal_subscriptions() {
         let topics = topics(&[2, 2, 2, 2]);
         let mut members = [0, 1, 2].map(|id| member(id, &[0, 1, 2, 3]));
         let shares = share_out(Assignor::Sticky, &members, &topics);
         assert_eq!(shown(&shares), ["t0p0 t1p1 t3p0", "t0p1 t2p0 t3p1", "t1p0 t2p1"]);
-        assert_eq!(shares, share_out(Assignor::RoundRobin, &members, &topics), "so do they, starting afresh");
+        assert_eq!(
+            shares,
+            share_out(Assignor::RoundRobin, &members, &topics),
+            "a first sticky assignment equals round robin"
+        );
 
         keep(&mut members, shares);
         let [first, _, third] = members;
@@ -376,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn sticky_gives_what_kafkas_documents_say_when_subscriptions_differ() {
+    fn sticky_matches_kafka_example_with_different_subscriptions() {
         let topics = topics(&[1, 2, 3]);
         let mut members = [member(0, &[0]), member(1, &[0, 1]), member(2, &[0, 1, 2])];
         let shares = share_out(Assignor::Sticky, &members, &topics);
@@ -388,11 +395,11 @@ mod tests {
     }
 
     #[test]
-    fn what_there_is_not_is_not_shared_out_and_who_wants_nothing_gets_nothing() {
+    fn missing_topics_and_empty_subscriptions_get_no_partitions() {
         let topics = topics(&[2]);
         for assignor in ASSIGNORS {
             let mut stale = member(1, &[0, 7]);
-            stale.held = vec![(topic(0), 1), (topic(0), 2), (topic(7), 0)]; // partitions that are no more
+            stale.held = vec![(topic(0), 1), (topic(0), 2), (topic(7), 0)]; // two of these no longer exist
             let shares = share_out(assignor, &[member(0, &[]), stale, member(2, &[7])], &topics);
             assert_eq!(shown(&shares), ["", "t0p0 t0p1", ""], "{assignor}");
             assert!(share_out(assignor, &[], &topics).is_empty(), "{assignor}");
@@ -402,7 +409,7 @@ mod tests {
     const ASSIGNORS: [Assignor; 4] =
         [Assignor::Range, Assignor::RoundRobin, Assignor::Sticky, Assignor::CooperativeSticky];
 
-    /// Members whose subscriptions differ, some static, and topics.
+    /// Generates members with different subscriptions, some of them static, and the topics' partition counts.
     fn groups() -> impl Strategy<Value = (Vec<Sketch>, Vec<u32>)> {
         let names = [None, None, Some("b"), Some("a"), None, Some("c"), None, None];
         let subscriptions = vec(btree_set(0_usize..6, 0..6), 1..8);
@@ -415,11 +422,11 @@ mod tests {
         })
     }
 
-    /// Deals out what members hold, by chance and without regard for subscriptions.
+    /// Gives the members random partitions, ignoring their subscriptions.
     fn scatter(members: &mut [Sketch], partitions: &[u32], chance: &[u8]) {
         let all = partitions.iter().enumerate().flat_map(|(at, &count)| (0..count).map(move |p| (topic(at), p)));
         for (partition, chance) in all.zip(chance.iter().cycle()) {
-            // Much is nobody's, and some only meant for somebody.
+            // Many partitions stay unassigned, and some are only pending.
             if let Some(member) = members.get_mut(*chance as usize % 12) {
                 if *chance < 180 { &mut member.held } else { &mut member.meant }.push(partition);
             }
@@ -454,7 +461,7 @@ mod tests {
         }
 
         #[test]
-        fn range_and_round_robin_do_what_kafkas_code_does((members, partitions) in groups()) {
+        fn range_and_round_robin_match_kafka_oracle((members, partitions) in groups()) {
             let topics = topics(&partitions);
             prop_assert_eq!(share_out(Assignor::Range, &members, &topics), kafka::range(&members, &partitions));
             prop_assert_eq!(
@@ -464,7 +471,7 @@ mod tests {
         }
 
         #[test]
-        fn sticky_leaves_nobody_with_two_fewer_of_what_it_could_read(
+        fn sticky_is_balanced_as_far_as_subscriptions_allow(
             (mut members, partitions) in groups(),
             chance in vec(any::<u8>(), 1..48),
         ) {
@@ -478,11 +485,11 @@ mod tests {
                 }
             }
             keep(&mut members, shares.clone());
-            prop_assert_eq!(share_out(Assignor::CooperativeSticky, &members, &topics), shares, "once even, all stays");
+            prop_assert_eq!(share_out(Assignor::CooperativeSticky, &members, &topics), shares, "a balanced assignment is stable");
         }
 
         #[test]
-        fn sticky_moves_no_partition_without_need_where_all_subscribe_to_the_same(
+        fn sticky_moves_fewest_partitions_with_equal_subscriptions(
             (mut members, partitions) in groups(),
             chance in vec(any::<u8>(), 1..48),
         ) {
@@ -498,18 +505,19 @@ mod tests {
         }
     }
 
-    /// Of the members' shares, `longer` may be one above the rest: who has more than the rest keeps one more then.
+    /// Returns the largest number of partitions that can keep their owner in a balanced assignment. Every member keeps
+    /// up to the even share, and `longer` members can keep one more.
     fn most_that_can_stay(members: &[Sketch], partitions: usize) -> usize {
         let (even, longer) = (partitions / members.len(), partitions % members.len());
         let above = members.iter().filter(|member| member.held.len() > even).count();
         members.iter().map(|member| member.held.len().min(even)).sum::<usize>() + above.min(longer)
     }
 
-    /// Kafka's two simple assignors once more, word by word after their code, as an oracle.
+    /// Test oracle: Kafka's range and round-robin assignors, ported closely from their source.
     mod kafka {
         use super::*;
 
-        /// The members' places, in the order of `MemberInfo.compareTo`.
+        /// Returns the members' indexes in the order of Kafka's `MemberInfo.compareTo`.
         fn sorted(members: &[Sketch]) -> Vec<usize> {
             let mut places: Vec<usize> = (0..members.len()).collect();
             places.sort_by(|&a, &b| match (members[a].instance, members[b].instance) {

@@ -1,4 +1,4 @@
-//! A group that has a single reader and is not shared out: what a work queue is to its offsets.
+//! Exclusive use of a group by one reader, without partition assignment. Work queues store their offsets this way.
 
 use std::sync::Arc;
 
@@ -9,20 +9,20 @@ use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::common::error::Result;
 use crate::common::types::Offset;
 
-/// The right to read for a group alone, until it is dropped. Nobody joins meanwhile.
+/// Exclusive use of a group. No consumer can join the group until this is dropped.
 #[derive(Debug)]
 pub(crate) enum Sole {
-    /// This broker is alone, and coordinates.
+    /// The broker is standalone and coordinates the group itself.
     Here(Reserved),
-    /// One node of a cluster does.
+    /// A cluster node coordinates the group.
     Away(Away),
 }
 
-/// What a group has committed in a partition, and what was noted beside.
+/// A partition with its committed offset and the commit's metadata.
 pub(crate) type Mark = (TopicIdPartition, Offset, String);
 
 impl Sole {
-    /// The group's name.
+    /// Returns the group's name.
     pub(crate) fn group(&self) -> &str {
         match self {
             Self::Here(reserved) => &reserved.group,
@@ -30,7 +30,8 @@ impl Sole {
         }
     }
 
-    /// Everything the group has committed; from afar, what it had when it was taken.
+    /// Returns all committed offsets of the group. In a cluster they come from a local cache, which was filled when the
+    /// group was reserved.
     pub(crate) fn committed(&self) -> Vec<Mark> {
         match self {
             Self::Here(reserved) => reserved.committed(),
@@ -41,10 +42,10 @@ impl Sole {
         }
     }
 
-    /// Notes how far the group has come, in the page cache, or has the coordinator note it.
+    /// Commits offsets without waiting for an fsync or for the coordinator's response.
     ///
     /// # Errors
-    /// As an append: nothing was noted then.
+    /// An append error. No offset is committed in that case.
     pub(crate) fn note(&self, commits: &[Commit], metadata: &'static str) -> Result<()> {
         match self {
             Self::Here(reserved) => reserved.note(commits, metadata).map(drop),
@@ -52,10 +53,10 @@ impl Sole {
         }
     }
 
-    /// The same, and waits until it is on the disk, or on those of most nodes.
+    /// Commits offsets and blocks until they are fsynced, or in a cluster until a quorum has them.
     ///
     /// # Errors
-    /// As [`note`](Self::note), and as a sync.
+    /// An append, fsync or replication error.
     pub(crate) fn note_durably(&self, commits: &[Commit], metadata: &'static str) -> Result<()> {
         match self {
             Self::Here(reserved) => reserved.offsets.journal().sync_to(reserved.note(commits, metadata)?),
@@ -64,7 +65,7 @@ impl Sole {
     }
 }
 
-/// The same right, as who coordinates gives it.
+/// The coordinator's reservation of a group for exclusive use. Dropping it frees the group.
 #[derive(Debug)]
 pub(crate) struct Reserved {
     groups: Arc<Groups>,
@@ -78,7 +79,7 @@ impl Reserved {
         Self { groups, offsets, group, term }
     }
 
-    /// Whether this host coordinates still, and the group is reserved.
+    /// Returns whether the reservation still holds. It ends when the coordinator's term does.
     pub(crate) fn is_valid(&self) -> bool {
         self.groups.is_reserved(&self.group, self.term)
     }
@@ -91,16 +92,16 @@ impl Reserved {
         &self.offsets
     }
 
-    /// Everything the group has committed.
+    /// Returns all committed offsets of the group.
     pub(crate) fn committed(&self) -> Vec<Mark> {
         let committed = self.offsets.of_group(&self.group).into_iter();
         committed.map(|(topic, at, committed)| ((topic, at), committed.offset, committed.metadata)).collect()
     }
 
-    /// Notes how far the group has come, in the page cache; returns what is to be synced.
+    /// Appends commits without an fsync, and returns the changelog offset to wait for.
     ///
     /// # Errors
-    /// As an append: nothing was noted then.
+    /// An append error. No offset is committed in that case.
     pub(crate) fn note(&self, commits: &[Commit], metadata: &str) -> Result<Offset> {
         let notes: Vec<Note<'_>> = commits.iter().map(|commit| Note { metadata, ..Note::from(*commit) }).collect();
         let noted = self.offsets.note(&self.group, &notes);

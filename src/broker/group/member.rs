@@ -1,4 +1,4 @@
-//! A member of a group: who it is, what it wants, what it has, and what it has yet to give up.
+//! The state of one group member: its subscription, its assignment and its pending revocations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,14 +9,14 @@ use crate::common::config::Assignor;
 use crate::common::error::{Error, Result};
 use crate::common::types::{TopicId, check_name};
 
-/// A member's identity within its group: given once, never again for as long as the coordinator lives.
+/// A member's ID within its group. A group's state machine never reuses an ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct MemberId(pub(crate) u64);
 
 impl MemberId {
-    /// Reads back what [`Display`](fmt::Display) wrote; `None` for anything else.
-    #[cfg_attr(not(test), allow(dead_code, reason = "for protocols in which ids are texts"))]
+    /// Parses the text that [`Display`](fmt::Display) produces. Returns `None` for any other text.
+    #[cfg_attr(not(test), allow(dead_code, reason = "for protocols that send member IDs as strings"))]
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let digits = text.strip_prefix("member-").filter(|digits| digits.len() == 16)?;
         let id = Self(u64::from_str_radix(digits, 16).ok()?);
@@ -25,33 +25,34 @@ impl MemberId {
 }
 
 impl fmt::Display for MemberId {
-    /// With all its zeros, so that texts have the order of the numbers: assignors go by it.
+    /// Pads the number with zeros, so that the strings sort like the numbers. Kafka's assignors sort members by ID
+    /// string.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "member-{:016x}", self.0)
     }
 }
 
-/// What a consumer says when it joins.
+/// The settings with which a consumer joins a group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct JoinSpec {
-    /// Its static name (`group.instance.id`), under which it is known again when it comes back.
+    /// The static member name (`group.instance.id`), which identifies the member across restarts.
     pub(crate) instance: Option<String>,
     pub(crate) topics: BTreeSet<TopicId>,
-    /// Evicted, if it has not polled for so long (`max.poll.interval.ms`).
+    /// Longest time between polls before the member is evicted (`max.poll.interval.ms`).
     pub(crate) poll_timeout: Duration,
-    /// How long the place of a static member is kept after it left (`session.timeout.ms`).
+    /// How long a static member's assignment is kept after it leaves (`session.timeout.ms`).
     pub(crate) session_timeout: Duration,
-    /// Evicted, if it has not given up for so long what it has to (`rebalance.timeout.ms`).
+    /// Longest time to release revoked partitions before the member is evicted (`rebalance.timeout.ms`).
     pub(crate) rebalance_timeout: Duration,
     pub(crate) assignor: Assignor,
-    /// Is content with the assignor of the others: its own counts only while all are guests. So a client of another
-    /// make, which cannot be told what to ask for, never stands in a consumer's way.
+    /// Whether the member is a Kafka client. Its assignor is used only while all members are Kafka clients, so a client
+    /// with a different assignor never prevents a native consumer from joining.
     pub(crate) is_guest: bool,
 }
 
 impl JoinSpec {
-    /// That of a sole reader, of whom nothing is wanted.
+    /// Returns the placeholder settings of an exclusive reader: no topics and no timeouts.
     pub(crate) fn alone() -> Self {
         let never = Duration::MAX;
         Self {
@@ -75,7 +76,7 @@ impl JoinSpec {
             ("rebalance.timeout.ms", self.rebalance_timeout),
         ] {
             if timeout < TIMEOUT_MIN {
-                let limit = format!("at least {} is allowed", TIMEOUT_MIN.as_millis());
+                let limit = format!("it must be at least {}", TIMEOUT_MIN.as_millis());
                 return Err(Error::InvalidConfig { setting, value: timeout.as_millis().to_string(), limit });
             }
         }
@@ -83,22 +84,23 @@ impl JoinSpec {
     }
 }
 
-/// The shortest timeout: with less, a member would be late before it could do anything.
+/// The shortest allowed timeout. With less, a member would time out before it could act.
 const TIMEOUT_MIN: Duration = Duration::from_millis(1);
 
-/// One member, as its coordinator sees it.
+/// The coordinator's state for one group member.
 #[derive(Debug)]
 pub(crate) struct Member {
     pub(crate) spec: JoinSpec,
     pub(crate) presence: Presence,
-    /// The last generation whose share it has made its own: it holds nothing that is not in it.
+    /// The latest generation that the member has caught up with. It owns no partition outside that generation's
+    /// assignment.
     pub(crate) generation: u32,
-    /// What is to be its share, in order.
+    /// The target assignment, sorted.
     pub(crate) target: Vec<TopicIdPartition>,
     pub(crate) owned: BTreeSet<TopicIdPartition>,
-    /// What it owns and has to give up.
+    /// Owned partitions that the member must release.
     revoked: BTreeMap<TopicIdPartition, Revocation>,
-    /// The group's version when it last heard.
+    /// The group's version at the member's last poll.
     pub(crate) heard: Option<u64>,
     /// The time at which a restored member is evicted unless it has been resumed.
     pub(crate) lease_ends: Option<Duration>,
@@ -108,22 +110,22 @@ pub(crate) struct Member {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct MemberSnapshot {
     pub(crate) spec: JoinSpec,
-    /// Whether it is a static member that has left, and whose assignment is kept.
+    /// Whether this is a static member that has left and whose assignment is being kept.
     pub(crate) is_away: bool,
     pub(crate) generation: u32,
     pub(crate) target: BTreeSet<TopicIdPartition>,
     pub(crate) owned: BTreeSet<TopicIdPartition>,
-    /// The owned partitions that it has been told to release.
+    /// The owned partitions whose revocation the member has been notified of.
     pub(crate) revoking: BTreeSet<TopicIdPartition>,
 }
 
-/// Whether somebody fills the member's place.
+/// Whether a member is active, or is a static member that has left.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Presence {
     Here {
         last_poll: Duration,
     },
-    /// A static member that left: its share is kept for it until then.
+    /// A static member that has left. Its assignment is kept until the uptime `until`.
     Away {
         until: Duration,
     },
@@ -132,7 +134,8 @@ pub(crate) enum Presence {
 #[derive(Clone, Copy, Debug)]
 struct Revocation {
     since: Duration,
-    /// The member knows. From then on there is no way back but through its release.
+    /// Whether the member has been notified. After that, the revocation cannot be cancelled and the member must release
+    /// the partition.
     is_told: bool,
 }
 
@@ -180,23 +183,25 @@ impl Member {
         matches!(self.presence, Presence::Here { .. })
     }
 
-    /// Whether there is something left to give up.
+    /// Returns whether the member still has partitions to release.
     pub(crate) fn is_revoking(&self) -> bool {
         !self.revoked.is_empty()
     }
 
-    /// Whether it knows that it has to give that partition up.
+    /// Returns whether the member has been notified that `partition` is revoked.
     pub(crate) fn is_told(&self, partition: TopicIdPartition) -> bool {
         self.revoked.get(&partition).is_some_and(|revocation| revocation.is_told)
     }
 
-    /// Has what it should have, and knows it. A member that is away has its share kept for it.
+    /// Returns whether the member owns exactly its target assignment in `generation`. A static member that has left
+    /// counts as settled.
     pub(crate) fn is_settled(&self, generation: u32) -> bool {
         let has_its_share = self.owned.len() == self.target.len() && !self.is_revoking();
         !self.is_here() || (has_its_share && self.generation == generation)
     }
 
-    /// Takes back what it owns and the new share leaves out, and nothing else, where it does not know yet.
+    /// Revokes the owned partitions that are not in the target assignment. Cancels the revocation of partitions that
+    /// are back in the target, unless the member has already been notified.
     pub(crate) fn revoke_moved(&mut self, now: Duration) {
         for partition in &self.owned {
             if self.target.binary_search(partition).is_err() {
@@ -207,14 +212,14 @@ impl Member {
         }
     }
 
-    /// Takes back all it owns.
+    /// Revokes every owned partition, as eager assignors require.
     pub(crate) fn revoke_all(&mut self, now: Duration) {
         for partition in &self.owned {
             self.revoked.entry(*partition).or_insert(Revocation { since: now, is_told: false });
         }
     }
 
-    /// What it has to give up and has not heard of; it has then.
+    /// Returns the revoked partitions that the member has not been notified of yet, and marks them as notified.
     pub(crate) fn tell(&mut self) -> Vec<TopicIdPartition> {
         let untold = self.revoked.iter_mut().filter(|(_, revocation)| !revocation.is_told);
         untold
@@ -225,19 +230,20 @@ impl Member {
             .collect()
     }
 
-    /// Gives a partition up, if it has to. Whether it did.
+    /// Releases `partition` if it was revoked, and returns whether it did.
     pub(crate) fn release(&mut self, partition: TopicIdPartition) -> bool {
         self.revoked.remove(&partition).is_some() && self.owned.remove(&partition)
     }
 
-    /// Leaves, with its place and its share kept until then. Returns what it owned.
+    /// Marks a static member as having left, keeping its target assignment until `until`. Returns the partitions that
+    /// it owned.
     pub(crate) fn go_away(&mut self, until: Duration) -> BTreeSet<TopicIdPartition> {
         self.presence = Presence::Away { until };
         self.revoked.clear();
         std::mem::take(&mut self.owned)
     }
 
-    /// When it will be late for something, and with what.
+    /// Returns the member's next deadline and the timeout that it belongs to.
     pub(crate) fn deadline(&self) -> (Duration, Lateness) {
         let last_poll = match self.presence {
             Presence::Away { until } => return (until, Lateness::Away),
@@ -255,13 +261,13 @@ impl Member {
     }
 }
 
-/// What a member is late with.
+/// The timeout that a member's deadline belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Lateness {
     Poll,
     Release,
-    /// It was restored, and has not been resumed.
+    /// A restored member did not resume before its lease ended.
     Lease,
-    /// It left, and has not come back.
+    /// A static member did not return within its session timeout.
     Away,
 }

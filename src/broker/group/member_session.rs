@@ -1,4 +1,4 @@
-//! A reader that sits on another host, as the coordinator has it: what it was told and has perhaps not heard.
+//! The coordinator's side of a remote member's session: deduplicates requests and repeats unacknowledged responses.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -15,15 +15,15 @@ use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::platform::sync::plain::Mutex;
 
-/// One of them. It leaves when this is dropped.
+/// The coordinator's session for one remote member or exclusive reader. Dropping it leaves the group.
 #[derive(Debug)]
 pub(crate) struct Seat {
     reader: Reader,
-    /// The group's locks are taken under it.
+    /// Request and response bookkeeping. Lock order: this lock, then the group's locks.
     state: Mutex<State>,
 }
 
-/// Who sits there.
+/// The role that a session has in its group: a member or the exclusive reader.
 #[derive(Debug)]
 pub(crate) enum Reader {
     Member(Arc<Membership>),
@@ -32,23 +32,24 @@ pub(crate) enum Reader {
 
 #[derive(Debug, Default)]
 struct State {
-    /// How many errands were done.
+    /// Number of member operations applied so far.
     done: u64,
-    /// Commits that the reader may not have heard of, by their numbers.
+    /// Commits whose results the client has not acknowledged, by operation number.
     commits: BTreeMap<u64, Commitment>,
-    /// The last answer that was given.
+    /// Sequence number of the last response.
     number: u64,
-    /// What was said in answers that it may not have heard, by their numbers.
+    /// Assignment changes in responses that the client has not acknowledged, by response number.
     told: BTreeMap<u64, Heartbeat>,
-    /// The group's version when it was last asked.
+    /// The group's version when the last response was built.
     seen: u64,
-    /// The last generation that the reader was told of.
+    /// The last generation sent to the client.
     generation: u32,
 }
 
 #[derive(Clone, Debug)]
 enum Commitment {
-    /// Noted, but for what was refused, and on the way up to that offset.
+    /// Appended, but not yet durable. Holds the changelog offset to wait for, and the error for any rejected
+    /// partitions.
     Noted(Offset, Option<Refused>),
     Known(Result<(), Refused>),
 }
@@ -58,10 +59,10 @@ impl Seat {
         Self { reader, state: Mutex::default() }
     }
 
-    /// Resumes a restored member. Its first answer repeats everything that it owns and has to release.
+    /// Resumes a restored member. The first response repeats all partitions that the member owns or must release.
     ///
     /// # Errors
-    /// [`Error::Evicted`] if its lease has run out.
+    /// [`Error::Evicted`] if the member's lease has expired.
     pub(crate) fn resume(member: Arc<Membership>) -> Result<Self> {
         let heartbeat = member.resume()?;
         let generation = heartbeat.generation;
@@ -69,7 +70,7 @@ impl Seat {
         Ok(Self { reader: Reader::Member(member), state: Mutex::new(state) })
     }
 
-    /// Returns the member's group; `None` for a sole reader, which is not stored.
+    /// Returns the member's group, or `None` for an exclusive reader, which is not persisted.
     pub(crate) fn group(&self) -> Option<&Arc<LiveGroup>> {
         match &self.reader {
             Reader::Member(member) => Some(member.live_group()),
@@ -77,12 +78,12 @@ impl Seat {
         }
     }
 
-    /// Returns whether this is a member of a group whose term has ended.
+    /// Returns whether the session belongs to a group from an earlier coordinator term.
     pub(crate) fn is_stale(&self) -> bool {
         self.group().is_some_and(|group| group.store().check_open().is_err())
     }
 
-    /// How it is called in its group; 0 for one that is alone.
+    /// Returns the member ID, or 0 for an exclusive reader.
     pub(crate) fn id(&self) -> MemberId {
         match &self.reader {
             Reader::Member(member) => member.id(),
@@ -90,7 +91,7 @@ impl Seat {
         }
     }
 
-    /// Has the member leave now, and stores that without waiting.
+    /// Removes the member from its group and persists the change, without waiting for it to be durable.
     pub(crate) fn leave(&self) {
         if let Reader::Member(member) = &self.reader {
             member.leave();
@@ -99,17 +100,18 @@ impl Seat {
         }
     }
 
-    /// Evicts whoever is late in its group.
+    /// Evicts the timed-out members of this session's group.
     pub(crate) fn tick(&self) {
         if let Reader::Member(member) = &self.reader {
             member.tick();
         }
     }
 
-    /// Does what a call asks for, each errand once, however often it comes. It does not wait.
+    /// Applies the operations of a heartbeat request without blocking. Operations that were already applied are
+    /// skipped.
     ///
     /// # Errors
-    /// [`Error::Evicted`], and [`Error::NotCoordinator`] if another host coordinates by now.
+    /// [`Error::Evicted`], or [`Error::NotCoordinator`] if this node is no longer the coordinator.
     pub(crate) fn take(&self, call: &Call) -> Result<()> {
         let mut state = self.state.lock();
         state.told.retain(|number, _| *number > call.heard);
@@ -143,15 +145,16 @@ impl Seat {
         Ok(())
     }
 
-    /// Waits until it is known what came of all commits.
+    /// Waits until every pending commit of this session is durable or has failed.
     ///
     /// # Errors
-    /// [`Refused::NotCoordinator`] if a member's commit could not be replicated. It sends it again to the next coordinator.
+    /// [`CoordinatorError::NotCoordinator`] if a member's commit could not be replicated. The member then resends it to
+    /// the next coordinator.
     pub(crate) async fn until_committed(&self) -> Result<(), Refused> {
         while let Some((number, end, refusal)) = self.on_the_way() {
             let offsets = self.reader.offsets();
             let synced = offsets.journal().until_synced(end).await;
-            // The claim is lost then: it takes no later commit, and the groups end with it.
+            // The writer fence is lost, so the changelog accepts no later commit (ATOMIC-4) and the groups end.
             if synced.is_err() && self.group().is_some() {
                 return Err(Refused::NotCoordinator);
             }
@@ -170,14 +173,14 @@ impl Seat {
         })
     }
 
-    /// Waits until there may be something new to tell.
+    /// Waits until the group has changed since the last response. Never completes for an exclusive reader.
     pub(crate) async fn until_news(&self) {
         let Reader::Member(member) = &self.reader else { return pending().await };
         let seen = self.state.lock().seen;
         member.news().until(|| (member.version() != seen).then_some(())).await;
     }
 
-    /// What there is to be told to a reader that said `call`; whether anything of it is new.
+    /// Builds the response to `call`. Also returns whether the response has new information for the client.
     ///
     /// # Errors
     /// [`Error::Evicted`], [`Error::NotCoordinator`].
@@ -186,7 +189,7 @@ impl Seat {
         state.number += 1;
         let number = state.number;
         match &self.reader {
-            // Who is silent hears nothing, so that it is late in time.
+            // A consumer that has stopped polling gets no heartbeat, so that its poll timeout can expire.
             Reader::Member(member) if call.is_alive || !member.is_here() => {
                 state.seen = member.version();
                 let heartbeat = member.sync()?;

@@ -1,4 +1,4 @@
-//! A consumer's part in its group, whoever coordinates that.
+//! A consumer's group membership, with one interface for a local and a remote coordinator.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,17 +15,17 @@ use crate::common::types::{Offset, TopicId};
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
-/// Left when it is dropped.
+/// A consumer's membership in a group. Dropping it leaves the group.
 #[derive(Debug)]
 pub(crate) enum Part {
-    /// This broker is alone, and coordinates.
+    /// The broker is standalone and coordinates the group itself.
     Here(Arc<Membership>),
-    /// One node of a cluster does, this one or another.
+    /// A cluster node, possibly this one, coordinates the group.
     Away(Away),
 }
 
 impl Part {
-    /// The group's name.
+    /// Returns the group's name.
     pub(crate) fn group(&self) -> &str {
         match self {
             Self::Here(member) => member.group(),
@@ -33,7 +33,7 @@ impl Part {
         }
     }
 
-    /// How it is called in the group.
+    /// Returns the member ID.
     pub(crate) fn id(&self) -> MemberId {
         match self {
             Self::Here(member) => member.id(),
@@ -41,7 +41,7 @@ impl Part {
         }
     }
 
-    /// The group's news, for whoever waits.
+    /// Returns the notifier that fires when the group changes.
     pub(crate) fn news(&self) -> &Notify {
         match self {
             Self::Here(member) => member.news(),
@@ -49,7 +49,7 @@ impl Part {
         }
     }
 
-    /// Rises with the group's news.
+    /// Returns a counter that increases whenever the group changes.
     pub(crate) fn version(&self) -> u64 {
         match self {
             Self::Here(member) => member.version(),
@@ -57,7 +57,7 @@ impl Part {
         }
     }
 
-    /// A sign of life; says what there is to do. It never waits for another host.
+    /// Records a heartbeat and returns the assignment changes since the last one. Never blocks on another node.
     ///
     /// # Errors
     /// [`Error::Evicted`](crate::common::error::Error::Evicted).
@@ -68,7 +68,7 @@ impl Part {
         }
     }
 
-    /// Wants other topics.
+    /// Replaces the member's subscription.
     ///
     /// # Errors
     /// [`Error::Evicted`](crate::common::error::Error::Evicted).
@@ -79,7 +79,7 @@ impl Part {
         }
     }
 
-    /// Gives partitions up: another may have them now.
+    /// Releases revoked partitions, so that other members can be assigned them.
     pub(crate) fn release(&self, partitions: &[TopicIdPartition]) {
         match self {
             Self::Here(member) => member.release(partitions),
@@ -87,7 +87,7 @@ impl Part {
         }
     }
 
-    /// Where the group goes on in a partition, if it has committed there.
+    /// Returns the group's committed offset in a partition, if there is one.
     pub(crate) fn committed(&self, place: TopicIdPartition) -> Option<Offset> {
         match self {
             Self::Here(member) => member.committed(place),
@@ -95,11 +95,11 @@ impl Part {
         }
     }
 
-    /// Where the group goes on: at what it has committed; else where it began while it is alive; else at `start`, and
-    /// that is where it has begun.
+    /// Returns the offset at which to start consuming a partition. This is the committed offset, or else the start
+    /// offset that the active group recorded earlier. If neither exists, calls `start` and records its result.
     ///
     /// # Errors
-    /// Those of `start`.
+    /// The error of `start`.
     pub(crate) fn begin(&self, place: TopicIdPartition, start: impl FnOnce() -> Result<Offset>) -> Result<Offset> {
         match self {
             Self::Here(member) => member.begin(place, start),
@@ -107,12 +107,13 @@ impl Part {
         }
     }
 
-    /// Notes how far the group has come, in those partitions that are this member's, and waits until that is as safe as
-    /// was asked for; in a cluster until most nodes have it.
+    /// Commits offsets for the partitions that this member owns, and blocks until the commit is as durable as `acks`
+    /// requires. In a cluster it always waits for a quorum.
     ///
     /// # Errors
-    /// [`Error::Evicted`](crate::common::error::Error::Evicted), or why it could not be noted: nothing was, as far as is known.
-    /// [`Error::Revoked`](crate::common::error::Error::Revoked) for a partition that is not the member's; the others are noted.
+    /// - [`Error::Evicted`](crate::common::error::Error::Evicted) or a write error. No offset is known to be committed.
+    /// - [`Error::Revoked`](crate::common::error::Error::Revoked) for a partition that the member does not own. The
+    ///   other offsets are committed.
     pub(crate) fn commit(&self, commits: &[Commit], acks: Acks) -> Result<()> {
         let member = match self {
             Self::Here(member) => member,
@@ -129,7 +130,7 @@ impl Part {
         refusal.map_or(Ok(()), Err)
     }
 
-    /// As [`commit`](Self::commit), for tasks.
+    /// Async variant of [`commit`](Self::commit).
     pub(crate) async fn commit_async(&self, commits: &[Commit], acks: Acks) -> Result<()> {
         let member = match self {
             Self::Here(member) => member,
@@ -143,7 +144,8 @@ impl Part {
         refusal.map_or(Ok(()), Err)
     }
 
-    /// Waits from now on, until the guard is dropped: it counts as alive meanwhile.
+    /// Marks the member as waiting for records until the guard is dropped. A waiting member does not hit its poll
+    /// timeout.
     pub(crate) fn wait(&self) -> Waits {
         match self {
             Self::Here(member) => Waits::Here { _guard: member.wait() },
@@ -151,7 +153,7 @@ impl Part {
         }
     }
 
-    /// When the group is to be looked after next by this member, if by any.
+    /// Returns the time at which this member must wake up to check the group's timeouts. A remote member never has to.
     pub(crate) fn deadline(&self) -> Deadline {
         match self {
             Self::Here(member) => member.deadline(),
@@ -159,7 +161,7 @@ impl Part {
         }
     }
 
-    /// Has somebody look after the group, for a member that waits as a task.
+    /// Schedules the timer thread to check the group's timeouts, on behalf of a member that waits asynchronously.
     pub(crate) fn set_timer(&self) {
         if let Self::Here(member) = self {
             member.set_timer();
@@ -167,7 +169,7 @@ impl Part {
     }
 }
 
-/// A member that waits for records.
+/// Guard that keeps a member alive while it waits for records.
 #[derive(Debug)]
 pub(crate) enum Waits {
     Here { _guard: active::Waits },

@@ -1,8 +1,8 @@
 //! The stored state of one group, and its encoding as updates (F-35).
 //!
-//! The state has two halves that are written separately, because two locks guard them. [`Ownership`] says who owns which
-//! partition, and is the authority on that. [`Clients`] holds what Kafka's two group protocols add. After a crash the
-//! first half may be newer than the second, and restoring a group allows for that.
+//! The state has two halves that are written separately, because two locks guard them. [`Ownership`] is the authority
+//! on which member owns each partition. [`Clients`] holds the extra state of Kafka's two group protocols. After a crash
+//! the first half may be newer than the second, and restoring a group allows for that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,10 +27,10 @@ pub(crate) struct Ownership {
     pub(crate) members: BTreeMap<MemberId, Owner>,
 }
 
-/// A Kafka client, or an in-process consumer of a cluster.
+/// A persisted group member: a Kafka client, or an in-process consumer of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Owner {
-    /// The number by which an in-process consumer calls the coordinator; `None` for a Kafka client.
+    /// The session ID of an in-process consumer, or `None` for a Kafka client.
     pub(crate) seat: Option<u64>,
     pub(crate) member: MemberSnapshot,
 }
@@ -66,7 +66,7 @@ pub(crate) struct ClassicMember {
     pub(crate) protocols: Vec<(String, Vec<u8>)>,
     pub(crate) topics: BTreeSet<String>,
     pub(crate) assignment: Vec<u8>,
-    /// Present if the broker computes assignments, from the member's first one on.
+    /// The link to the native group. Set from the member's first assignment on, if the broker computes the assignments.
     pub(crate) guest: Option<StoredGuest>,
 }
 
@@ -74,9 +74,9 @@ pub(crate) struct ClassicMember {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct StoredGuest {
     pub(crate) owner: MemberId,
-    /// The partitions of its last assignment.
+    /// The partitions of the member's last assignment.
     pub(crate) assigned: BTreeSet<TopicIdPartition>,
-    /// The partitions that it may be processing.
+    /// The partitions that the client may still be processing.
     pub(crate) in_use: BTreeSet<TopicIdPartition>,
 }
 
@@ -90,7 +90,7 @@ pub(crate) struct ConsumerMember {
     pub(crate) topics: BTreeSet<String>,
     pub(crate) epoch: i32,
     pub(crate) previous_epoch: i32,
-    /// The partitions that it may be processing.
+    /// The partitions that the client may still be processing.
     pub(crate) in_use: BTreeSet<TopicIdPartition>,
 }
 

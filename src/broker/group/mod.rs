@@ -1,11 +1,12 @@
-//! Consumer groups: who reads for which group, and how far each group has come.
+//! The group coordinator: consumer group membership and committed offsets.
 //!
-//! A group lives in this process for as long as somebody reads for it; what it has committed stays. Members that can
-//! outlive the coordinator are kept in the [`store`], and are [`restored`] when the committed offsets are loaded.
+//! A group is active in memory while it has members; its committed offsets outlive it. Members that can survive a
+//! coordinator restart are persisted in the [`store`], and are [`restored`] when the committed offsets are loaded.
 //!
-//! In a cluster one node coordinates all groups, the one that leads the first shard. It loads offsets and members when it
-//! begins to, and when it ceases to its groups end: their members continue at the next coordinator, with the same
-//! partitions. Consumers are members [from afar](post) there, those of the coordinator's own node too.
+//! In a cluster, the leader of the metadata shard coordinates all groups. It loads the offsets and members when it
+//! becomes the coordinator. When it loses that role, its groups end, and their members continue with the same
+//! partitions at the next coordinator. All in-process consumers of a cluster are [`remote`] members, even on the
+//! coordinator's own node.
 
 pub(crate) mod topic_metadata;
 pub(crate) mod member;
@@ -48,53 +49,53 @@ use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, check_name};
 use crate::platform::sync::plain::Mutex;
 
-/// The groups of one broker.
+/// The coordinator of all consumer groups of one broker.
 #[derive(Debug)]
 pub(crate) struct Groups {
     registry: Arc<Registry>,
     timer: Arc<Timer>,
-    /// How long offsets outlive the last sign of their group.
+    /// How long committed offsets are kept after their group was last active.
     retention: Duration,
-    /// Read when the first group is joined, and anew whenever this host begins to coordinate. The list is locked under
-    /// it.
+    /// The offsets and stored members of the current term. They are loaded on first use, and again each time this node
+    /// becomes the coordinator. Lock order: this lock, then `state`.
     caretaker: Mutex<Option<Arc<Caretaker>>>,
-    /// Held while the offsets are read, which waits for other hosts.
+    /// Serializes loading the offsets, which may block on other nodes.
     opening: Mutex<()>,
-    /// Who speaks for the members of a cluster's groups.
+    /// Forwards group operations to the coordinator node. Set only in a cluster.
     pub(in crate::broker) carrier: OnceLock<Weak<dyn Carrier>>,
-    /// Guards the list.
+    /// The tables of active and reserved groups.
     state: Arc<Mutex<State>>,
 }
 
-/// Sees to the offsets from time to time, in the housekeeper's thread. It is no `Groups`, which know by their drop that
-/// nobody uses them any more.
+/// The offsets and stored members of one coordinator term, with the maintenance task that expires them. It is separate
+/// from `GroupCoordinator` so that the maintenance thread does not keep the coordinator alive.
 #[derive(Debug)]
 struct Caretaker {
     registry: Arc<Registry>,
     offsets: Arc<Offsets>,
     store: Arc<MembershipStore>,
-    /// Guards only itself.
+    /// Restored members that have not resumed yet. No other coordinator state depends on this lock.
     restored: Mutex<Restored>,
-    /// As the groups'.
+    /// How long committed offsets are kept after their group was last active.
     retention: Duration,
-    /// The groups'.
+    /// The tables of active and reserved groups, shared with the coordinator.
     state: Arc<Mutex<State>>,
-    /// Since which election this host coordinates; 0 where it is alone.
+    /// The Raft term in which this node became the coordinator, or 0 on a standalone broker.
     term: u64,
 }
 
-/// So many generations a group has in each term, before they may be those of the next.
+/// Generation numbers set aside for each Raft term, so that a new coordinator normally starts above the old one's.
 const GENERATIONS_PER_TERM: u32 = 1 << 12;
 
 #[derive(Debug, Default)]
 struct State {
-    /// Those that somebody reads for. A group is kept by its members.
+    /// Active groups by name. Only its members keep a group alive.
     live: BTreeMap<String, Weak<LiveGroup>>,
-    /// Those that have a sole reader, and since which term.
+    /// Groups that are reserved for exclusive use, each with the term of its reservation.
     taken: BTreeMap<String, u64>,
-    /// Whether a Kafka port has been opened, through which restored clients can return.
+    /// Whether a Kafka listener has been opened, through which restored clients can reconnect.
     has_kafka_port: bool,
-    /// A seat number of this process, if it is a node of a cluster.
+    /// A member session ID issued by this process, if it is a cluster node.
     own_seat: Option<u64>,
 }
 
@@ -105,14 +106,15 @@ impl Groups {
         Self { registry, timer, retention, caretaker, opening, carrier, state }
     }
 
-    /// The committed offsets of all groups.
+    /// Returns the committed offsets of all groups, loading them on first use. Loading may block on other nodes.
     ///
     /// # Errors
-    /// [`Error::NotCoordinator`]; why they cannot be read.
+    /// [`Error::NotCoordinator`], or the error from reading the offsets topic.
     pub(crate) fn offsets(&self) -> Result<Arc<Offsets>> {
         self.caretaker().map(|caretaker| Arc::clone(&caretaker.offsets))
     }
 
+    /// Returns the current term's offsets and stored members, loading them if needed.
     fn caretaker(&self) -> Result<Arc<Caretaker>> {
         self.heed_term();
         let opening = self.opening.lock();
@@ -128,13 +130,14 @@ impl Groups {
         self.restore(&caretaker);
         *self.caretaker.lock() = Some(Arc::clone(&caretaker));
         drop(opening);
-        // From now on there may be some that expire.
+        // Register for housekeeping, which expires the loaded offsets.
         let chore: Weak<Caretaker> = Arc::downgrade(&caretaker);
         self.registry.home().housekeeper.take_on(chore);
         Ok(caretaker)
     }
 
-    /// The same for who must not wait for other hosts, and has asked for the [offsets](Self::offsets) before.
+    /// Returns the current term's state without blocking on other nodes. In a cluster, the caller must have loaded it
+    /// through [`offsets`](Self::offsets).
     fn caretaker_at_hand(&self) -> Result<Arc<Caretaker>> {
         if self.registry.home().replication.get().is_none() {
             return self.caretaker();
@@ -143,20 +146,22 @@ impl Groups {
         self.caretaker.lock().clone().ok_or_else(not_coordinator)
     }
 
-    /// As [`offsets`](Self::offsets), which was called before: it does not wait for other hosts.
+    /// Returns the committed offsets without blocking on other nodes. In a cluster, call [`offsets`](Self::offsets)
+    /// first.
     ///
     /// # Errors
-    /// [`Error::NotCoordinator`] also if there has been an election since.
+    /// [`Error::NotCoordinator`] if the offsets are not loaded, or an election has happened since they were.
     pub(crate) fn offsets_at_hand(&self) -> Result<Arc<Offsets>> {
         self.caretaker_at_hand().map(|caretaker| Arc::clone(&caretaker.offsets))
     }
 
-    /// Since which election this host coordinates; 0 where it is alone, `None` where another does.
+    /// Returns the Raft term in which this node became the coordinator, 0 on a standalone broker, or `None` if this
+    /// node is not the coordinator.
     fn term(&self) -> Option<u64> {
         self.registry.home().replication.get().map_or(Some(0), |replication| replication.term())
     }
 
-    /// Ends the groups if another host coordinates them by now, or this one was elected anew.
+    /// Ends all groups and unloads the offsets if the coordinator's term has changed or its changelogs were fenced.
     pub(crate) fn heed_term(&self) {
         if self.registry.home().replication.get().is_none() {
             return;
@@ -165,33 +170,34 @@ impl Groups {
             let mut caretaker = self.caretaker.lock();
             let is_lost = |now: &Caretaker| now.offsets.journal().is_lost() || now.store.is_lost();
             let Some(old) = caretaker.take_if(|now| Some(now.term) != self.term() || is_lost(now)) else { return };
-            // First, so that the end of the groups is not stored.
+            // Close the store first, so that the evictions below are not persisted.
             old.store.close();
             let mut state = self.state.lock();
             state.taken.clear();
             (old, std::mem::take(&mut state.live))
         };
-        // Their members are woken: not under a lock.
+        // Ending a group runs its members' wakers, so no lock may be held.
         ended.into_values().filter_map(|group| group.upgrade()).for_each(|group| group.end());
     }
 
-    /// The same, where anything was ever committed: their topic is not made for the asking.
+    /// Returns the committed offsets, or `None` if the offsets topic does not exist. Never creates the topic.
     ///
     /// # Errors
-    /// Why they cannot be read.
+    /// The errors of [`offsets`](Self::offsets).
     pub(crate) fn offsets_if_any(&self) -> Result<Option<Arc<Offsets>>> {
         if Journal::exists(&self.registry, OFFSETS_TOPIC) { self.offsets().map(Some) } else { Ok(None) }
     }
 
-    /// The same, as far as somebody has asked for them: nothing is opened.
+    /// Returns the committed offsets if they are already loaded.
     pub(crate) fn offsets_if_open(&self) -> Option<Arc<Offsets>> {
         self.caretaker.lock().as_ref().map(|caretaker| Arc::clone(&caretaker.offsets))
     }
 
-    /// The same for those who only look, also where another host coordinates: then as far as is known here.
+    /// Returns the committed offsets for read-only use, or `None` if the offsets topic does not exist. A node that is
+    /// not the coordinator reads its own copy, which may lag.
     ///
     /// # Errors
-    /// Why they cannot be read.
+    /// The error from reading the offsets topic.
     pub(crate) fn offsets_to_look_at(&self) -> Result<Option<Arc<Offsets>>> {
         match self.offsets_if_any() {
             Err(Error::NotCoordinator { .. }) => Offsets::follow(&self.registry).map(|offsets| Some(Arc::new(offsets))),
@@ -199,7 +205,7 @@ impl Groups {
         }
     }
 
-    /// Since which election this host coordinates. Refuses where another does, and knows who the members are.
+    /// Checks that this node is the coordinator, and returns the Raft term in which it became one.
     ///
     /// # Errors
     /// [`Error::NotCoordinator`].
@@ -207,11 +213,11 @@ impl Groups {
         self.term().ok_or_else(not_coordinator)
     }
 
-    /// Makes the caller a member of a group, until the membership is dropped.
+    /// Joins `group` and returns the membership. Dropping the membership leaves the group.
     ///
     /// # Errors
-    /// [`Error::InconsistentGroup`] if its members run it otherwise,
-    /// [`Error::InvalidName`], or why the committed offsets cannot be read.
+    /// [`Error::InconsistentGroup`] if the members use another assignor, [`Error::InvalidName`], or the error from
+    /// loading the committed offsets.
     pub(crate) fn join(&self, group: &str, spec: JoinSpec) -> Result<Arc<Part>> {
         check_name("group name", group)?;
         let Some(carrier) = self.carrier.get() else {
@@ -223,10 +229,10 @@ impl Groups {
         Ok(Arc::new(Part::Away(away)))
     }
 
-    /// Has the host that coordinates look into something.
+    /// Sends an admin request to the coordinator node and blocks for the response.
     ///
     /// # Errors
-    /// As [`Carrier::ask`]; [`Error::NotCoordinator`] where nobody carries it there.
+    /// The errors of [`GroupTransport::ask`], and [`Error::NotCoordinator`] if no transport is set.
     pub(crate) fn ask(&self, inquiry: Inquiry) -> Result<Findings> {
         match self.carrier.get().map(Weak::upgrade) {
             Some(Some(carrier)) => carrier.ask(inquiry),
@@ -235,10 +241,10 @@ impl Groups {
         }
     }
 
-    /// Has a member join anew after an eviction. It does not wait for other hosts.
+    /// Joins the group again after an eviction. Does not block on other nodes.
     ///
     /// # Errors
-    /// As [`Coordinator::rejoin`](state_machine::Coordinator::rejoin).
+    /// The errors of [`GroupStateMachine::rejoin`](state_machine::GroupStateMachine::rejoin).
     pub(crate) fn rejoin(&self, part: &Part, spec: JoinSpec) -> Result<Arc<Part>> {
         Ok(Arc::new(match self.carrier.get() {
             None => Part::Here(self.admit(part.group(), spec, Arrival::Again)?),
@@ -251,11 +257,11 @@ impl Groups {
         Ok(Away::new(group, spec, arrival, &*carrier))
     }
 
-    /// The same for members that come by the network: their groups are called as they like. In a cluster the
-    /// [offsets](Self::offsets) are to be asked for first: this waits for no other host.
+    /// Adds a member to a group that this node coordinates. The group name is not validated, because Kafka clients may
+    /// use any name. The call never blocks on other nodes, so in a cluster call [`offsets`](Self::offsets) first.
     ///
     /// # Errors
-    /// As [`join`](Self::join).
+    /// The errors of [`join`](Self::join), and [`Error::GroupInUse`] if the group is reserved.
     pub(crate) fn admit(&self, group: &str, spec: JoinSpec, arrival: Arrival) -> Result<Arc<Membership>> {
         let caretaker = self.caretaker_at_hand()?;
         caretaker.expire_restored();
@@ -280,18 +286,18 @@ impl Groups {
         let (registry, timer) = (Arc::clone(&self.registry), Arc::clone(&self.timer));
         let (offsets, store) = (Arc::clone(&caretaker.offsets), Arc::clone(&caretaker.store));
         let stored = store.read(group, |stored| stored.ownership.generation).unwrap_or(0);
-        // The lower bits do: what is compared lies close together.
+        // Truncating the term is safe, because only generations of nearby terms are compared.
         let generation = (caretaker.term as u32).wrapping_mul(GENERATIONS_PER_TERM).max(stored);
         let made = Arc::new(LiveGroup::new(group, generation, offsets, store, registry, timer));
         state.live.insert(group.into(), Arc::downgrade(&made));
         made
     }
 
-    /// Has the caller read for a group alone, until that is dropped.
+    /// Reserves `group` for the caller's exclusive use, until the result is dropped.
     ///
     /// # Errors
-    /// [`Error::GroupInUse`] if anybody reads for it; [`Error::InvalidName`], or why the committed offsets cannot be
-    /// read.
+    /// [`Error::GroupInUse`] if the group has members or is reserved, [`Error::InvalidName`], or the error from loading
+    /// the committed offsets.
     pub(crate) fn take(self: &Arc<Self>, group: &str) -> Result<Sole> {
         check_name("group name", group)?;
         let Some(carrier) = self.carrier.get() else { return self.reserve(group).map(Sole::Here) };
@@ -300,10 +306,11 @@ impl Groups {
         Ok(Sole::Away(away))
     }
 
-    /// The same for groups of the network's clients that share out by themselves, on the terms of [`admit`](Self::admit).
+    /// Reserves a group that this node coordinates, for example for Kafka clients that compute their own assignments.
+    /// Like [`admit`](Self::admit), it does not validate the name or block on other nodes.
     ///
     /// # Errors
-    /// As [`take`](Self::take).
+    /// [`Error::GroupInUse`] if the group has members or is reserved, or [`Error::NotCoordinator`].
     pub(crate) fn reserve(self: &Arc<Self>, group: &str) -> Result<Reserved> {
         let caretaker = self.caretaker_at_hand()?;
         caretaker.expire_restored();
@@ -317,12 +324,12 @@ impl Groups {
         Ok(Reserved::new(Arc::clone(self), Arc::clone(&caretaker.offsets), group.into(), caretaker.term))
     }
 
-    /// Whether a sole reader of this term has the group still.
+    /// Returns whether a reservation of `group` that was made in `term` is still valid.
     fn is_reserved(&self, group: &str, term: u64) -> bool {
         self.state.lock().taken.get(group) == Some(&term)
     }
 
-    /// A sole reader has ended.
+    /// Removes the reservation of `group`, if it was made in `term`.
     fn give_back(&self, group: &str, term: u64) {
         let mut state = self.state.lock();
         if state.taken.get(group) == Some(&term) {
@@ -330,36 +337,37 @@ impl Groups {
         }
     }
 
-    /// A group that somebody reads for, or has just ceased to.
+    /// Returns the active group with this name. Its last member may have just left.
     pub(crate) fn live(&self, group: &str) -> Option<Arc<LiveGroup>> {
         self.state.lock().live.get(group).and_then(Weak::upgrade)
     }
 
-    /// All groups that somebody reads for, or has just ceased to, by name.
+    /// Returns all active groups by name. Some may have just lost their last member.
     pub(crate) fn all_live(&self) -> BTreeMap<String, Arc<LiveGroup>> {
         self.state.lock().all_live()
     }
 
-    /// How all groups stand that somebody reads for, by name. Under the lock: or else one that ends meanwhile would
-    /// still be there for whoever comes next.
+    /// Returns a view of every group that has members, by name. The lock is held throughout. Otherwise the temporary
+    /// reference could keep a group alive after its last member left, and the next member would join that stale group.
     pub(crate) fn look(&self) -> BTreeMap<String, Look> {
         let state = self.state.lock();
         let live = state.live.iter().filter_map(|(name, group)| Some((name.clone(), group.upgrade()?.look())));
         live.filter(|(_, look)| !look.group.members.is_empty()).collect()
     }
 
-    /// Groups that have a sole reader, by name.
+    /// Returns the names of the groups that are reserved for exclusive use.
     pub(crate) fn taken(&self) -> BTreeSet<String> {
         self.state.lock().taken.keys().cloned().collect()
     }
 
-    /// Does something while a group has no member, and nobody can become one. It must not wait for the disk.
+    /// Runs `act` if the group has no members, and blocks joins until it returns. `act` must not wait for the disk.
     ///
     /// # Errors
-    /// [`Error::GroupNotEmpty`], and those of `act`.
+    /// [`Error::GroupNotEmpty`], or the error of `act`.
     pub(crate) fn while_empty<R>(&self, group: &str, act: impl FnOnce() -> Result<R>) -> Result<R> {
         self.evict_unreachable_clients(group)?;
-        // Whoever is to be evicted is: nobody else may be there to see to it. Wakers are called: not under the lock.
+        // `describe` evicts timed-out members, which no other thread may have done. It runs wakers, so no lock may be
+        // held.
         if let Some(live) = self.live(group) {
             live.describe();
         }
@@ -382,7 +390,7 @@ impl State {
 
 impl Drop for Groups {
     fn drop(&mut self) {
-        // The housekeeper would keep the broker, and its directory, for as long as it is at the offsets.
+        // Deregister, or a running housekeeping pass would keep the broker alive and its directory locked.
         if let Some(caretaker) = &*self.caretaker.lock() {
             self.registry.home().housekeeper.let_off(&**caretaker);
         }
@@ -393,15 +401,17 @@ impl Caretaker {
     fn evict_late(&self) {
         let is_due = |group: &Arc<LiveGroup>| group.is_due();
         let due: Vec<_> = self.state.lock().live.values().filter_map(Weak::upgrade).filter(is_due).collect();
-        // Wakers are called: not under the lock.
+        // Eviction runs wakers, so no lock may be held.
         due.iter().for_each(|group| group.evict_late());
     }
 }
 
 impl Chore for Caretaker {
-    /// A group with members that has not committed in a partition needs it from where it began.
+    /// Returns, for each partition, the offset below which every group has consumed all records. An active group with
+    /// no commit in a partition counts with its start offset.
     fn passed(&self) -> BTreeMap<TopicIdPartition, Offset> {
-        // In this order: who makes its first commit meanwhile is among the ones or the others.
+        // Collect the uncommitted partitions before reading the commits, so that a concurrent first commit is in at
+        // least one set.
         let (live, mut uncommitted) = (self.state.lock().all_live(), Vec::new());
         for (name, group) in live {
             let begun = group.begun().into_iter();
@@ -411,7 +421,8 @@ impl Chore for Caretaker {
         for (place, begun) in uncommitted {
             passed.entry(place).and_modify(|least| *least = begun.min(*least));
         }
-        // The table is ahead of what is decided: the input of an atomic batch must not go before its output is there.
+        // The table may hold commits that Raft has not committed. Wait for them, so that retention cannot delete the
+        // input of an atomic batch before its output is durable.
         let journal = self.offsets.journal();
         if journal.log().is_replica() && journal.sync_to(journal.end()).is_err() {
             return BTreeMap::new();
@@ -419,21 +430,20 @@ impl Chore for Caretaker {
         passed
     }
 
-    /// Evicts who is late where nobody else has noticed. Takes out the offsets of groups that have had no member, and
-    /// have committed nothing, for as long as the broker says, and those of topics that were deleted.
-    /// [`Offsets::expire`] says what holds.
+    /// Evicts timed-out members, and deletes the offsets of deleted topics and of groups that have been idle for the
+    /// offsets retention. [`Offsets::expire`] has the exact rules.
     fn see_to(&self, kept: &mut Housekept) -> Result<()> {
         self.evict_late();
         self.expire_restored();
         let offsets = &self.offsets;
-        // In this order: a topic that is made in between is not among the first.
+        // Read the offsets' topics first, so that a topic created in between is not mistaken for a deleted one.
         let committed = offsets.topics();
         let known = self.registry.ids();
         for topic in committed.difference(&known) {
             kept.offsets_expired += offsets.remove_topic(*topic)?.offsets as u64;
         }
         {
-            // Held all the while: nobody is to join a group that is being taken out.
+            // Hold the lock throughout, so that no member can join a group while its offsets expire.
             let state = self.state.lock();
             let now = self.registry.home().clock.now();
             let has_members = |group: &str| state.live.get(group).is_some_and(|live| live.strong_count() > 0);

@@ -1,4 +1,4 @@
-//! Entries of the log of committed offsets: what they say, as bytes, and back (F-16).
+//! Encoding and decoding of the records in the committed-offsets changelog (F-16).
 
 use std::sync::Arc;
 
@@ -8,12 +8,12 @@ use crate::common::types::{LeaderEpoch, Offset, PartitionId, Timestamp, TopicId}
 
 const COMMIT_KEY: u16 = 1; // F-16
 const ALIVE_KEY: u16 = 2; // F-16
-const COMMIT_VALUE_BARE: u16 = 1; // F-16: of format version 1, still read
+const COMMIT_VALUE_BARE: u16 = 1; // F-16: written by format version 1, and still readable
 const COMMIT_VALUE: u16 = 2; // F-16
 const ALIVE_VALUE: u16 = 1; // F-16
 const NO_EPOCH: LeaderEpoch = -1; // F-16
 
-/// A group in a partition. In the order of partitions: what all groups have committed for one lies together.
+/// Key of a committed offset. It sorts by partition first, so all groups' commits for one partition are adjacent.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Key {
     pub(crate) topic: TopicId,
@@ -27,38 +27,38 @@ impl Key {
     }
 }
 
-/// What is committed for one partition.
+/// A committed offset with its leader epoch, metadata and timestamp.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Committed {
-    /// The next offset that the group has not done with.
+    /// The next offset that the group will process.
     pub(crate) offset: Offset,
     pub(crate) leader_epoch: Option<LeaderEpoch>,
     pub(crate) metadata: String,
     pub(crate) committed_at: Timestamp,
 }
 
-/// Where a group was in a partition for which it has no commit.
+/// A resume point: a group's position in a partition for which it has no commit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Resume {
     /// At most `i64::MAX`, like every offset.
     pub(crate) offset: Offset,
-    /// Whether this was a commit. Otherwise the group began there.
+    /// Whether the offset comes from an expired commit. Otherwise it is the group's start offset.
     pub(crate) is_expired: bool,
 }
 
-/// One thing that holds from here on.
+/// One record of the committed-offsets changelog. It replaces any earlier record with the same key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Entry {
-    /// How far a group has come in a partition; `None`: nowhere any more.
+    /// A group's committed offset in a partition. `None` deletes it.
     Commit { key: Key, committed: Option<Committed> },
-    /// Until when a group counts as alive; `None`: nobody knows it any more.
+    /// The time until which a group counts as active. `None` deletes the record.
     Alive { group: Arc<str>, until: Option<Timestamp> },
     /// A resume point; `None` removes it. It is stored in the form of `Alive`, which older releases keep and ignore.
     Resume { key: Key, resume: Option<Resume> },
 }
 
 impl Entry {
-    /// The entry as it is noted.
+    /// Encodes the entry as a changelog key and value.
     pub(crate) fn encode(&self) -> Change {
         match self {
             Self::Commit { key, committed } => {
@@ -75,20 +75,20 @@ impl Entry {
         }
     }
 
-    /// Reads what was noted. Version 1 of a commit did not say when it was made: it counts as made `now`.
+    /// Decodes a changelog record. A version 1 commit has no timestamp, and gets `now`.
     ///
     /// # Errors
-    /// [`Strange`] for what [`encode`](Self::encode) has never made.
+    /// [`RecordDecodeError`] if the record is malformed or has an unknown version.
     pub(crate) fn decode(key: &[u8], value: Option<&[u8]>, now: Timestamp) -> Result<Self, Strange> {
         let mut key = ByteReader::new(key);
-        match key.u16().ok_or(Strange::Malformed("a key has no version"))? {
+        match key.u16().ok_or(Strange::Malformed("the key is too short to hold a version"))? {
             COMMIT_KEY => {
-                let key = decode_commit_key(key).ok_or(Strange::Malformed("it is not a committed offset"))?;
+                let key = decode_commit_key(key).ok_or(Strange::Malformed("the key is not a committed offset key"))?;
                 let committed = value.map(|value| decode_commit_value(value, now)).transpose()?;
                 Ok(Self::Commit { key, committed })
             }
             ALIVE_KEY => {
-                let group = key.rest_text().ok_or(Strange::Malformed("a group's name is not text"))?;
+                let group = key.rest_text().ok_or(Strange::Malformed("the group name is not valid UTF-8"))?;
                 let until = value.map(decode_alive_value).transpose()?;
                 let resume = until.map(|Timestamp(number)| Resume {
                     offset: number.max(!number).cast_unsigned(),
@@ -104,7 +104,7 @@ impl Entry {
     }
 }
 
-/// F-16: version, topic id, partition, group to the end.
+/// Encodes a commit key (F-16): version, topic ID, partition, then the group name up to the end.
 fn commit_key(key: &Key) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(22 + key.group.len());
     bytes.extend_from_slice(&COMMIT_KEY.to_le_bytes());
@@ -114,7 +114,7 @@ fn commit_key(key: &Key) -> Vec<u8> {
     bytes
 }
 
-/// F-16: version, offset, leader epoch, time, metadata to the end.
+/// Encodes a commit value (F-16): version, offset, leader epoch, timestamp, then the metadata up to the end.
 fn commit_value(committed: &Committed) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(22 + committed.metadata.len());
     bytes.extend_from_slice(&COMMIT_VALUE.to_le_bytes());
@@ -125,12 +125,12 @@ fn commit_value(committed: &Committed) -> Vec<u8> {
     bytes
 }
 
-/// F-16: version, group to the end.
+/// Encodes a group activity key (F-16): version, then the group name up to the end.
 fn alive_key(group: &str) -> Vec<u8> {
     [&ALIVE_KEY.to_le_bytes()[..], group.as_bytes()].concat()
 }
 
-/// F-16: version, time.
+/// Encodes a group activity value (F-16): version and timestamp.
 fn alive_value(until: Timestamp) -> Vec<u8> {
     [&ALIVE_VALUE.to_le_bytes()[..], &until.0.to_le_bytes()].concat()
 }
@@ -139,7 +139,7 @@ fn decode_commit_key(mut reader: ByteReader<'_>) -> Option<Key> {
     Some(Key::new(TopicId(reader.u128()?), reader.u32()?, reader.rest_text()?))
 }
 
-/// F-16: NUL, topic id and partition in hex, group to the end.
+/// Decodes a resume point's key (F-16): NUL, topic ID and partition in hex, then the group name up to the end.
 fn decode_resume_key(name: &str) -> Option<Key> {
     let (topic, rest) = name.strip_prefix('\0')?.split_at_checked(32)?;
     let (partition, group) = rest.split_at_checked(8)?;
@@ -147,7 +147,7 @@ fn decode_resume_key(name: &str) -> Option<Key> {
 }
 
 fn decode_commit_value(value: &[u8], now: Timestamp) -> Result<Committed, Strange> {
-    let malformed = Strange::Malformed("it is not a committed offset");
+    let malformed = Strange::Malformed("the value is not a committed offset");
     let mut reader = ByteReader::new(value);
     let committed = match reader.u16().ok_or(malformed)? {
         COMMIT_VALUE_BARE => reader.u64().map(|offset| Committed {
@@ -172,7 +172,7 @@ fn decode_commit_fields(mut reader: ByteReader<'_>) -> Option<Committed> {
 }
 
 fn decode_alive_value(value: &[u8]) -> Result<Timestamp, Strange> {
-    let malformed = Strange::Malformed("it does not say until when a group is alive");
+    let malformed = Strange::Malformed("the group activity record has no timestamp");
     after_version(value, ALIVE_VALUE, malformed)?.i64().map(Timestamp).ok_or(malformed)
 }
 
@@ -202,13 +202,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_noted_is_read_back(entry in entries()) {
+        fn entry_round_trips_through_encoding(entry in entries()) {
             let Change { key, value } = entry.encode();
             prop_assert_eq!(Entry::decode(&key, value.as_deref(), Timestamp(7)), Ok(entry));
         }
 
         #[test]
-        fn any_bytes_are_an_entry_or_a_refusal(
+        fn decoding_arbitrary_bytes_never_panics(
             key in proptest::collection::vec(any::<u8>(), 0..40),
             value in proptest::option::of(proptest::collection::vec(any::<u8>(), 0..40)),
             versions in (0_u8..4, 0_u8..4),
@@ -221,8 +221,8 @@ mod tests {
     }
 
     #[test]
-    fn entries_have_the_bytes_that_the_format_says() {
-        // F-16, written down by hand.
+    fn entry_encoding_matches_the_format_spec() {
+        // The expected bytes follow the text of F-16, not the encoder's output.
         let key = Key::new(TopicId(0x0102), 3, "g");
         let committed =
             Committed { offset: 4, leader_epoch: Some(5), metadata: "m".into(), committed_at: Timestamp(-2) };
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn resume_point_has_the_form_of_an_alive_entry() {
-        // F-16, written down by hand.
+        // The expected bytes follow the text of F-16, not the encoder's output.
         let name = b"\x02\x00\x000000000000000000000000000000010200000003g";
         for (is_expired, number) in [(true, 5_i64), (false, -6)] {
             let entry = Entry::Resume {
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_of_version_1_counts_as_made_now() {
+    fn version_1_commit_gets_the_current_time() {
         let entry = Entry::Commit { key: Key::new(TopicId(5), 6, "g"), committed: None };
         let value = [&[1, 0][..], &77_u64.to_le_bytes()].concat();
         let read = Entry::decode(&entry.encode().key, Some(&value), Timestamp(9));
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_version_of_a_key_or_a_value_is_told_from_damage() {
+    fn newer_version_is_distinguished_from_corruption() {
         let key = Entry::Commit { key: Key::new(TopicId(5), 6, "g"), committed: None }.encode().key;
         let alive = Entry::Alive { group: "g".into(), until: None }.encode().key;
         for (key, value, found, supported) in

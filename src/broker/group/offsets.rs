@@ -1,4 +1,5 @@
-//! Committed offsets: a table of how far each group has come in each partition, kept as a [journal](crate::broker::state_store::changelog).
+//! The committed offsets of all groups: an in-memory table backed by a
+//! [changelog](crate::broker::state_store::changelog).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -22,11 +23,11 @@ use crate::platform::time::Clock;
 
 pub(crate) use crate::broker::group::offset_record::Committed;
 
-/// The internal topic. Names that begin with two underscores are the broker's own.
+/// Name of the internal topic that stores committed offsets.
 pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
-/// The longest metadata of a commit, in bytes.
+/// Maximum size of a commit's metadata, in bytes.
 pub(crate) const METADATA_BYTES_MAX: usize = 4096;
-/// Entries that are copied at a time when the log is written anew: commits wait for no more.
+/// Entries copied per lock acquisition during a changelog rewrite. This bounds how long a commit can be blocked.
 const ENTRIES_PER_PORTION: usize = 256;
 
 /// The committed offsets of all groups.
@@ -34,7 +35,8 @@ const ENTRIES_PER_PORTION: usize = 256;
 pub(crate) struct Offsets {
     journal: Journal,
     clock: Clock,
-    /// Guards the table, and the order of table and log (J-1). The pen is taken under it.
+    /// Guards the table, and keeps table updates in changelog order (CHANGELOG-1). The append lock is taken while it is
+    /// held.
     table: Mutex<Table>,
     housekeeper: Arc<Housekeeper>,
     alerts: Arc<Alerts>,
@@ -43,15 +45,15 @@ pub(crate) struct Offsets {
 #[derive(Debug, Default)]
 struct Table {
     commits: BTreeMap<Key, Committed>,
-    /// Groups that had a live member when somebody last looked; each counts as alive until then.
+    /// For each group that was seen with members, the time until which it counts as active for offset expiry.
     alive_until: BTreeMap<Arc<str>, Timestamp>,
     resumes: BTreeMap<Key, Resume>,
-    /// The latest time of a commit. No later commit is given an earlier one: a clock that was set back would have it
-    /// look old as soon as the clock is right again.
+    /// The latest commit timestamp. New commits never get an earlier one. Otherwise a commit made while the clock is
+    /// set back would expire early once the clock is corrected.
     latest: Timestamp,
 }
 
-/// How far a group has come in one partition: the next offset it has not done with.
+/// An offset to commit for one partition: the next offset that the group will process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct Commit {
@@ -60,12 +62,12 @@ pub(crate) struct Commit {
     pub(crate) offset: Offset,
 }
 
-/// A commit and what is noted with it.
+/// An offset to commit, with its leader epoch and metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Note<'a> {
     pub(crate) commit: Commit,
     pub(crate) leader_epoch: Option<LeaderEpoch>,
-    /// For people, or for the program itself: nothing here reads it.
+    /// Free-form text from the committer. The offsets table does not interpret it.
     pub(crate) metadata: &'a str,
 }
 
@@ -75,28 +77,28 @@ impl From<Commit> for Note<'_> {
     }
 }
 
-/// What was taken out of the table.
+/// The result of deleting committed offsets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Removed {
-    /// How many committed offsets.
+    /// Number of committed offsets that were deleted.
     pub(crate) offsets: usize,
-    /// To be [waited for](Offsets::journal), if it is to stay so after a power cut.
+    /// The [changelog](Offsets::journal) offset to wait for to make the deletion durable.
     pub(crate) end: Offset,
 }
 
 impl Offsets {
-    /// Reads the log into the table.
+    /// Opens the changelog for writing and replays it into the table.
     ///
     /// # Errors
-    /// As [`Journal::open`].
+    /// The errors of [`Changelog::open`].
     pub(crate) fn open(registry: &Registry) -> Result<Self> {
         Self::read(registry, |each| Journal::open(registry, OFFSETS_TOPIC, each))
     }
 
-    /// As they are known to a host that does not coordinate: to be looked at, and no more.
+    /// Loads a read-only copy of the offsets on a node that is not the coordinator.
     ///
     /// # Errors
-    /// As [`Journal::follow`].
+    /// The errors of [`Changelog::follow`].
     pub(crate) fn follow(registry: &Registry) -> Result<Self> {
         Self::read(registry, |each| Journal::follow(registry, OFFSETS_TOPIC, each))
     }
@@ -107,7 +109,7 @@ impl Offsets {
     ) -> Result<Self> {
         let clock = registry.home().clock.clone();
         let mut table = Table::default();
-        // Version 1 did not say when: never too long ago.
+        // Version 1 commits have no timestamp. They count as made now, so that they never expire early.
         let now = clock.now();
         let journal = journal(&mut |key, value| {
             table.read(Entry::decode(key, value, now)?);
@@ -118,31 +120,31 @@ impl Offsets {
         Ok(Self { journal, clock, table: Mutex::new(table), housekeeper, alerts })
     }
 
-    /// Where a group goes on.
+    /// Returns a group's committed offset in a partition.
     pub(crate) fn committed(&self, group: &str, topic: TopicId, partition: PartitionId) -> Option<Offset> {
         self.table.lock().commits.get(&Key::new(topic, partition, group)).map(|committed| committed.offset)
     }
 
-    /// The same, with what was noted beside.
+    /// Returns a group's committed offset in a partition, with its epoch, metadata and timestamp.
     pub(crate) fn note_of(&self, group: &str, (topic, partition): TopicIdPartition) -> Option<Committed> {
         self.table.lock().commits.get(&Key::new(topic, partition, group)).cloned()
     }
 
-    /// Returns where a group was in the partitions for which it has no commit. Looks at every group's.
+    /// Returns a group's resume points for partitions without a commit. Scans the entries of all groups.
     pub(crate) fn resume_points(&self, group: &str) -> ResumePoints {
         let table = self.table.lock();
         ResumePoints::new(group, &table.commits, &table.resumes)
     }
 
-    /// Returns where a group last began in the partitions in which it has not committed since.
+    /// Returns a group's recorded start offsets, excluding resume points that come from expired commits.
     pub(crate) fn starts_of(&self, group: &str) -> Vec<(TopicIdPartition, Offset)> {
         let table = self.table.lock();
         let starts = table.resumes.iter().filter(|(key, resume)| &*key.group == group && !resume.is_expired);
         starts.map(|(key, resume)| ((key.topic, key.partition), resume.offset)).collect()
     }
 
-    /// Records where a group began in a partition, unless it has an expired commit there. The group's next synced commit
-    /// makes this durable. A failure is ignored: a full disk must not keep a consumer from reading.
+    /// Records a group's start offset in a partition, unless it has a current or expired commit there. The group's next
+    /// fsynced commit makes the record durable. A failure is ignored, because a full disk must not stop a consumer.
     pub(crate) fn note_start(&self, group: &str, (topic, partition): TopicIdPartition, offset: Offset) {
         let (key, resume) = (Key::new(topic, partition, group), Resume { offset, is_expired: false });
         let mut table = self.table.lock();
@@ -152,35 +154,35 @@ impl Offsets {
         }
     }
 
-    /// All groups that have committed anything for one of these topics.
+    /// Returns the groups that have a committed offset in at least one of `topics`.
     pub(crate) fn groups(&self, topics: &BTreeSet<TopicId>) -> BTreeSet<Arc<str>> {
         let table = self.table.lock();
         let there = table.commits.keys().filter(|key| topics.contains(&key.topic));
         there.map(|key| Arc::clone(&key.group)).collect()
     }
 
-    /// How far every group has come in each partition.
+    /// Returns every committed offset, with its group and partition.
     pub(crate) fn all(&self) -> Vec<(Arc<str>, TopicIdPartition, Offset)> {
         let table = self.table.lock();
         let all = table.commits.iter();
         all.map(|(key, committed)| (Arc::clone(&key.group), (key.topic, key.partition), committed.offset)).collect()
     }
 
-    /// All topics that anything is committed for. They may have been deleted since.
+    /// Returns the topics that have a committed offset or resume point. Some may have been deleted.
     pub(crate) fn topics(&self) -> BTreeSet<TopicId> {
         let table = self.table.lock();
         table.commits.keys().chain(table.resumes.keys()).map(|key| key.topic).collect()
     }
 
-    /// Everything a group has committed. Looks at every group's.
+    /// Returns all committed offsets of `group`. Scans the entries of all groups.
     pub(crate) fn of_group(&self, group: &str) -> Vec<(TopicId, PartitionId, Committed)> {
         let table = self.table.lock();
         let theirs = table.commits.iter().filter(|(key, _)| &*key.group == group);
         theirs.map(|(key, committed)| (key.topic, key.partition, committed.clone())).collect()
     }
 
-    /// For each partition that any group has committed in, the least offset that one has. Commits that hold back
-    /// `until_consumed` retention for nothing but transaction markers and aborted records are moved on first.
+    /// Returns the lowest committed offset of any group, for each partition with commits. First advances commits that
+    /// block `until_consumed` retention only because of transaction markers and aborted records.
     pub(crate) fn passed(&self) -> BTreeMap<TopicIdPartition, Offset> {
         let is_waiting = |it: &Arc<Partition>| it.log().settings().config().retention.until_consumed;
         for partition in self.housekeeper.open().into_iter().filter(is_waiting) {
@@ -197,10 +199,11 @@ impl Offsets {
         passed
     }
 
-    /// Moves commits over the markers and aborted records right behind them, where that frees a segment.
+    /// Advances commits past the transaction markers and aborted records that directly follow them, if that frees a
+    /// segment.
     ///
-    /// No consumer commits these offsets before it gets another record. Deleting them without moving the commit would leave
-    /// it out of range, and a Kafka client would then reset to the end of the log.
+    /// A consumer does not commit these offsets until it gets another record. Deleting them without advancing the
+    /// commit would leave it out of range, and a Kafka client would then reset to the end of the log.
     fn pass_unreadable(&self, partition: &Partition) -> Result<()> {
         let (log, index) = (partition.log(), partition.transactions());
         let (topic, number) = log.place();
@@ -231,26 +234,26 @@ impl Offsets {
         Ok(())
     }
 
-    /// Appends commits and returns their end, to be [waited for](Self::journal). [`keep_short`](Self::keep_short) is to be
-    /// called afterwards, when the caller's own locks are released.
+    /// Appends commits and returns the [changelog](Self::journal) offset to wait for. The caller should call
+    /// [`rewrite_if_due`](Self::rewrite_if_due) after releasing its own locks.
     ///
     /// # Errors
-    /// As an append: nothing has changed then for whoever asks.
+    /// An append error. The table is unchanged in that case.
     pub(crate) fn commit(&self, group: &str, commits: &[Commit]) -> Result<Offset> {
         let notes: Vec<Note<'_>> = commits.iter().copied().map(Note::from).collect();
         self.note(group, &notes)
     }
 
-    /// The same with epochs and metadata.
+    /// Works like [`commit`](Self::commit), but also stores leader epochs and metadata.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] for metadata that is too long, and as [`commit`](Self::commit).
+    /// [`Error::InvalidConfig`] if the metadata is too long, or an append error.
     pub(crate) fn note(&self, group: &str, notes: &[Note<'_>]) -> Result<Offset> {
         if let Some(note) = notes.iter().find(|note| note.metadata.len() > METADATA_BYTES_MAX) {
             return Err(Error::InvalidConfig {
                 setting: "offset.metadata.max.bytes",
                 value: note.metadata.len().to_string(),
-                limit: format!("the metadata of a commit has at most {METADATA_BYTES_MAX}"),
+                limit: format!("commit metadata must be at most {METADATA_BYTES_MAX} bytes"),
             });
         }
         let group: Arc<str> = group.into();
@@ -260,10 +263,10 @@ impl Offsets {
         self.apply(&mut table, entries)
     }
 
-    /// As [`commit`](Self::commit), in one decision with parcels.
+    /// Commits offsets and appends `parcels` atomically, in one Raft entry. Returns the changelog offset to wait for.
     ///
     /// # Errors
-    /// As [`Journal::append_with`].
+    /// The errors of [`Changelog::append_with`].
     pub(crate) fn commit_with(&self, group: &str, commits: &[Commit], parcels: &[Parcel]) -> Result<Offset> {
         let group: Arc<str> = group.into();
         let mut table = self.table.lock();
@@ -274,10 +277,10 @@ impl Offsets {
         Ok(end)
     }
 
-    /// Takes out everything a group has committed.
+    /// Deletes all committed offsets and resume points of a group.
     ///
     /// # Errors
-    /// As an append: it is all there then.
+    /// An append error. The committed offsets are unchanged in that case.
     pub(crate) fn remove_group(&self, group: &str) -> Result<Removed> {
         let mut table = self.table.lock();
         self.remove_resumes(&mut table, |key, _| &*key.group == group)?;
@@ -285,10 +288,11 @@ impl Offsets {
         self.remove_keys(&mut table, all)
     }
 
-    /// Takes out what a group has committed for some partitions. Where it has not, nothing is done.
+    /// Deletes a group's committed offsets in `partitions`, and its resume points in their topics. Partitions without a
+    /// commit are ignored.
     ///
     /// # Errors
-    /// As [`remove_group`](Self::remove_group).
+    /// An append error. The committed offsets are unchanged in that case.
     pub(crate) fn remove(&self, group: &str, partitions: &[(TopicId, PartitionId)]) -> Result<Removed> {
         let mut table = self.table.lock();
         let topics: BTreeSet<TopicId> = partitions.iter().map(|(topic, _)| *topic).collect();
@@ -298,10 +302,10 @@ impl Offsets {
         self.remove_keys(&mut table, there.into_iter().collect())
     }
 
-    /// Takes out what all groups have committed for a topic that was deleted.
+    /// Deletes every group's committed offsets and resume points for a deleted topic.
     ///
     /// # Errors
-    /// As [`remove_group`](Self::remove_group).
+    /// An append error. The committed offsets are unchanged in that case.
     pub(crate) fn remove_topic(&self, topic: TopicId) -> Result<Removed> {
         let mut table = self.table.lock();
         self.remove_resumes(&mut table, |key, _| key.topic == topic)?;
@@ -310,18 +314,18 @@ impl Offsets {
         self.remove_keys(&mut table, all)
     }
 
-    /// Takes out all offsets of groups that have had no live member, and have committed nothing, for `retention`. How
-    /// many offsets that were. Nothing is synced: what a power cut brings back expires again. Each offset stays behind as a
-    /// resume point, and each group is reported with an alert.
+    /// Deletes the offsets of groups that have had no member and no commit for `retention`, and returns how many it
+    /// deleted. Each offset is kept as a resume point, and each expired group raises an alert. Nothing is fsynced:
+    /// offsets that reappear after a power failure expire again.
     ///
-    /// Whoever calls this at least sixteen times within `retention` loses no offset of a group early, also if the clock
-    /// is set back or the broker was closed meanwhile. A clock that is set forward makes everything older.
+    /// If this is called at least sixteen times per `retention`, no offset expires early, even if the clock is set back
+    /// or the broker was closed in between. Setting the clock forward makes offsets expire sooner.
     ///
-    /// Members that join while this runs may find what was just taken out; so nobody should be able to. `is_live` is
-    /// called without a lock.
+    /// The caller must block joins during the call, or a new member could read an offset that is being deleted.
+    /// `is_live` is called without the table's lock.
     ///
     /// # Errors
-    /// As an append. Some groups may have expired then, each as a whole.
+    /// An append error. Some groups may have expired by then, each of them completely.
     pub(crate) fn expire(&self, now: Timestamp, retention: Duration, is_live: impl Fn(&str) -> bool) -> Result<usize> {
         let retention_ms = i64::try_from(retention.as_millis()).unwrap_or(i64::MAX);
         let seen = self.table.lock().last_signs();
@@ -336,9 +340,10 @@ impl Offsets {
         let renewed = due.map(|(group, _)| Entry::Alive { group, until: Some(ahead(2)) }).collect();
         self.apply(&mut table, renewed)?;
 
-        // As they are now: one may have committed since.
+        // Read the activity times again, because a group may have committed while the lock was released.
         let current = table.last_signs();
-        // A group that has never committed is new when it returns.
+        // Drop the start offsets of inactive groups that have never committed: they start as new groups when they
+        // return.
         table.resumes.iter().filter(|(_, resume)| resume.is_expired).for_each(|(key, _)| _ = unused.remove(&key.group));
         self.remove_resumes(&mut table, |key, _| unused.contains(&key.group) && !current.contains_key(&key.group))?;
         let mut expired = Vec::new();
@@ -364,20 +369,20 @@ impl Offsets {
         Ok(offsets)
     }
 
-    /// The journal that commits go to, to be waited for.
+    /// Returns the changelog that stores the commits, so that callers can wait for durability.
     pub(crate) fn journal(&self) -> &Journal {
         &self.journal
     }
 
-    /// Writes the log anew once most of it is old, which waits for the disk. A failure is met again later, and harms
-    /// nothing until then.
+    /// Rewrites the changelog if most of it is obsolete, blocking on the disk. A failure is harmless, and a later call
+    /// retries.
     pub(crate) fn keep_short(&self) {
         if self.is_mostly_old() {
             let _ = self.rewrite(yield_now);
         }
     }
 
-    /// Has the housekeeper do so, for those that do not wait for the disk.
+    /// Asks housekeeping to rewrite the changelog if most of it is obsolete. Does not block.
     pub(crate) fn keep_short_soon(&self) {
         if self.is_mostly_old() {
             self.housekeeper.hurry();
@@ -392,7 +397,8 @@ impl Offsets {
         self.journal.is_mostly_old(live)
     }
 
-    /// Writes the table anew, in the order of its keys. Lets others go first before each portion.
+    /// Rewrites the changelog from the table, in key order. Calls `let_others_go` before each chunk, so that commits
+    /// can run.
     pub(crate) fn rewrite(&self, mut let_others_go: impl FnMut()) -> Result<()> {
         let (mut commit, mut group): (Option<Key>, Option<Arc<str>>) = (None, None);
         let mut resume: Option<Key> = None;
@@ -411,27 +417,27 @@ impl Offsets {
             let groups =
                 groups.into_iter().map(|(group, until)| Entry::Alive { group: Arc::clone(group), until: Some(*until) });
             self.journal.append(commits.chain(groups).chain(resumes).map(|entry| entry.encode()))?;
-            // Else this thread has it again before one that waits has woken.
+            // Unlock fairly, or this thread would retake the lock before a waiting committer wakes up.
             MutexGuard::unlock_fair(table);
             Ok(if is_last { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         })
     }
 
-    /// Notes entries in log and table.
+    /// Appends entries to the changelog and applies them to the table. Returns the changelog's end offset.
     fn apply(&self, table: &mut Table, entries: Vec<Entry>) -> Result<Offset> {
         let end = self.journal.append(entries.iter().map(Entry::encode))?;
         entries.into_iter().for_each(|entry| table.read(entry));
         Ok(end)
     }
 
-    /// Removes the resume points that are chosen by their key or their rank in the table.
+    /// Removes the resume points that `is_chosen` selects by key or by index in the table.
     fn remove_resumes(&self, table: &mut Table, is_chosen: impl Fn(&Key, usize) -> bool) -> Result<()> {
         let chosen = table.resumes.keys().zip(0..).filter(|(key, rank)| is_chosen(key, *rank));
         let entries = chosen.map(|(key, _)| Entry::Resume { key: key.clone(), resume: None }).collect();
         self.apply(table, entries).map(drop)
     }
 
-    /// Takes commits out, and what is noted of groups that have no other.
+    /// Deletes the given commits, and the activity records of groups that have no commit left.
     fn remove_keys(&self, table: &mut Table, keys: Vec<Key>) -> Result<Removed> {
         let offsets = keys.len();
         let removed: BTreeSet<&Key> = keys.iter().collect();
@@ -472,7 +478,7 @@ impl Table {
         }
     }
 
-    /// When each group that has committed something was last known to be of use.
+    /// Returns the last known activity time of each group that has committed offsets.
     fn last_signs(&self) -> BTreeMap<Arc<str>, Timestamp> {
         let mut signs = BTreeMap::new();
         for (key, committed) in &self.commits {
@@ -488,7 +494,7 @@ impl Table {
     }
 }
 
-/// The next entries behind `last`, which moves on; at most `limit`.
+/// Returns up to `limit` entries with keys after `last`, and advances `last` to the final one.
 fn portion<'a, K: Ord + Clone, V>(
     table: &'a BTreeMap<K, V>,
     last: &mut Option<K>,

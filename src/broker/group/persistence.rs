@@ -35,14 +35,14 @@ impl Groups {
     /// Deletes the stored state of a group that is being deleted, and blocks until that is durable.
     ///
     /// # Errors
-    /// As [`while_empty`](Self::while_empty), and as an append and a sync.
+    /// The errors of [`while_empty`](Self::while_empty), or an append or fsync error.
     pub(crate) fn delete_stored(&self, group: &str) -> Result<()> {
         let Some(caretaker) = self.loaded() else { return Ok(()) };
         self.while_empty(group, || caretaker.store.delete(group))?;
         caretaker.store.sync()
     }
 
-    /// Evicts a group's restored Kafka clients if they are its only members and have no port to return to.
+    /// Evicts a group's restored Kafka clients if they are its only members and there is no listener to reconnect to.
     ///
     /// A tool that opens the directory of a stopped broker could otherwise never reset or delete the group, because each
     /// open starts new leases.
@@ -61,7 +61,7 @@ impl Groups {
     /// Evicts a group's restored members that have not been resumed, and blocks until that is durable.
     ///
     /// # Errors
-    /// As an append and a sync.
+    /// An append or fsync error.
     pub(crate) fn evict_restored(&self, group: &str) -> Result<()> {
         let Some(caretaker) = self.loaded() else { return Ok(()) };
         let (clients, seats): (_, Vec<_>) = {
@@ -74,7 +74,8 @@ impl Groups {
             None if seats.is_empty() => return Ok(()),
             None => caretaker.save(group)?,
         }
-        // They must not return after a power cut, and overwrite the offsets that the caller is about to set.
+        // Fsync, so that the members cannot return after a power failure and overwrite the offsets that the caller is
+        // about to set.
         caretaker.store.sync()
     }
 
@@ -86,12 +87,12 @@ impl Groups {
 }
 
 impl Groups {
-    /// Notes that restored Kafka clients have a port to return to.
+    /// Records that a Kafka listener is open, so restored Kafka clients can reconnect.
     pub(crate) fn expect_kafka_clients(&self) {
         self.state.lock().has_kafka_port = true;
     }
 
-    /// Notes a seat number of this process, so that the consumers of this node's earlier processes are not restored.
+    /// Records a session ID of this process, so that the consumers of this node's earlier processes are not restored.
     pub(crate) fn set_own_seat(&self, seat: u64) {
         self.state.lock().own_seat = Some(seat);
     }
@@ -104,13 +105,13 @@ impl Groups {
     /// Loads offsets and members, and makes the store ready for a first member. May block.
     ///
     /// # Errors
-    /// As [`offsets`](Self::offsets).
+    /// The errors of [`offsets`](Self::offsets).
     pub(crate) fn prepare_store(&self) -> Result<()> {
         self.caretaker()?.store.open_topic()
     }
 
-    /// Hands over the restored Kafka clients of the term that `store` belongs to, each client-led group with its
-    /// reservation.
+    /// Removes and returns the restored Kafka clients of the term that `store` belongs to. A group whose leader client
+    /// computes the assignments comes with its reservation.
     pub(crate) fn adopt_clients(
         self: &Arc<Self>,
         store: &Arc<MembershipStore>,
@@ -127,17 +128,17 @@ impl Groups {
         restored.into_iter().map(adopt).collect()
     }
 
-    /// Hands over the restored in-process members whose seat numbers match.
+    /// Removes and returns the restored in-process members whose session IDs satisfy `matches`.
     pub(crate) fn take_restored_seats(&self, matches: impl Fn(u64) -> bool) -> Vec<Arc<Membership>> {
         let Some(caretaker) = self.loaded() else { return Vec::new() };
         let seats = &mut caretaker.restored.lock().seats;
         seats.extract_if(.., |seat, _| matches(*seat)).map(|(_, member)| member).collect()
     }
 
-    /// Stores who owns what in a group, also if its last member has just left. Does not wait for the disk.
+    /// Persists a group's partition ownership, even if its last member has just left. Does not wait for the disk.
     ///
     /// # Errors
-    /// As [`MembershipStore::update`].
+    /// The errors of [`MembershipStore::update`].
     pub(crate) fn save(&self, store: &Arc<MembershipStore>, group: &str) -> Result<()> {
         store.check_open()?;
         self.loaded().map_or_else(|| store.check_open(), |caretaker| caretaker.save(group))
@@ -160,7 +161,8 @@ impl Caretaker {
         }
     }
 
-    /// Deletes the stored groups that have neither members nor offsets for `topics`, and keeps the log short.
+    /// Deletes the stored groups that have neither members nor offsets for `topics`, and compacts the changelog if it
+    /// is due.
     pub(super) fn expire_stored(&self, topics: &BTreeSet<TopicId>) -> Result<()> {
         let mut keep = self.offsets.groups(topics);
         let live = self.state.lock().all_live();
@@ -172,7 +174,7 @@ impl Caretaker {
     fn evict_clients(&self, group: &str, clients: RestoredClients) -> Result<()> {
         let RestoredClients { members, is_client_led, .. } = clients;
         for member in members.into_values() {
-            // An eviction by the lease raises an alert.
+            // Check the timeouts first, so that an expired lease raises an eviction alert.
             member.tick();
             member.dismiss();
         }

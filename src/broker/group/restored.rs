@@ -1,8 +1,8 @@
 //! Members that were loaded from the store and have not been resumed yet.
 //!
-//! Loading puts every stored member back into its group, so its partitions are protected before any port is open. The
-//! Kafka port then adopts the Kafka clients, and an in-process consumer of a cluster resumes its seat with its next call.
-//! Until then a member has a lease, and it is evicted when the lease ends.
+//! Loading puts every stored member back into its group, so its partitions are protected before any listener opens. The
+//! Kafka listener then adopts the Kafka clients, and an in-process consumer of a cluster resumes its session with its
+//! next heartbeat. Until then a member has a lease, and it is evicted when the lease ends.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,26 +12,27 @@ use crate::broker::group::active::{LiveGroup, Membership};
 use crate::broker::group::member::MemberId;
 use crate::broker::group::membership_record::StoredGroup;
 
-/// How long an in-process consumer of a cluster and its coordinator wait for each other. The consumer calls every second.
+/// Session timeout between an in-process consumer of a cluster and its coordinator. The consumer sends a heartbeat
+/// every second.
 pub(crate) const SEAT_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// A node's seat numbers consist of a hash of its name in the bits from this one up, 16 random bits that identify the
-/// process, and a counter.
+/// Position of the node name's hash in a member session ID. From high to low bits, an ID consists of that hash, 16
+/// random bits that identify the process, and a counter.
 pub(crate) const NODE_SHIFT: u32 = 40;
-/// The lowest of the bits that identify the process.
+/// Position of the random process identifier in a member session ID.
 pub(crate) const PROCESS_SHIFT: u32 = 24;
 
-/// Returns whether `seat` was drawn by the same node as `current` but in another process, which has ended.
+/// Returns whether the session ID `seat` was issued by the same node as `current`, but by an earlier process.
 pub(crate) fn is_predecessor(seat: u64, current: u64) -> bool {
     seat >> NODE_SHIFT == current >> NODE_SHIFT && seat >> PROCESS_SHIFT != current >> PROCESS_SHIFT
 }
 
-/// The restored members of all groups. Dropping a handle wakes other members, so it is not done under a lock.
+/// The restored members of all groups. Dropping a member's handle wakes other members, so never drop one under a lock.
 #[derive(Debug, Default)]
 pub(crate) struct Restored {
     /// Kafka clients, by group.
     pub(crate) clients: BTreeMap<String, RestoredClients>,
-    /// In-process consumers of a cluster, by seat number.
+    /// In-process consumers of a cluster, by session ID.
     pub(crate) seats: BTreeMap<u64, Arc<Membership>>,
 }
 
@@ -68,7 +69,7 @@ impl Restored {
                 }
                 let is_consumer = || clients.consumer_members.values().any(|member| member.owner == id);
                 let session = || (owner.member.is_away || is_consumer()).then_some(owner.member.spec.session_timeout);
-                // A member without protocol state has left, or was never told that it had joined.
+                // A member without protocol state has left, or never received its join response.
                 let lease = sessions.get(&id).copied().or_else(session)?;
                 longest = longest.max(lease);
                 Some(lease)

@@ -1,7 +1,8 @@
-//! Where a group was in partitions for which it has no committed offset, so that it skips nothing when it returns.
+//! Resume points: a group's positions in partitions without a committed offset, so that it skips no records when it
+//! returns.
 //!
-//! A group lacks a commit if its offsets expired, if it has had no record from that partition yet, or if the partition was
-//! added while it was away. Kafka clients and group descriptions do not see any of this.
+//! A group lacks a commit if its offsets expired, if it has not received a record from the partition yet, or if the
+//! partition was added while it was inactive. Resume points are not visible to Kafka clients or in group descriptions.
 
 use std::collections::BTreeMap;
 
@@ -10,19 +11,21 @@ use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::common::config::Start;
 use crate::common::types::{Offset, Timestamp, TopicId};
 
-/// How many resume points all groups together may have, about 10 MB. Groups that are used once leave theirs behind.
+/// Limit on the resume points of all groups together, about 10 MB. It is needed because single-use groups never remove
+/// theirs.
 pub(crate) const RESUME_POINTS_MAX: usize = 100_000;
 
 /// The resume points of one group.
 #[derive(Debug, Default)]
 pub(crate) struct ResumePoints {
     offsets: BTreeMap<TopicIdPartition, Offset>,
-    /// Where it begins in the other partitions of the topics that it has read.
+    /// For each topic that the group has consumed, the start position in partitions without an entry in `offsets`.
     topics: BTreeMap<TopicId, Start>,
 }
 
 impl ResumePoints {
-    /// Collects those of a group. A group that has never committed has none: it is new each time.
+    /// Collects the resume points of `group`. A group that has never committed has none, and starts as a new group each
+    /// time.
     pub(crate) fn new(group: &str, commits: &BTreeMap<Key, Committed>, resumes: &BTreeMap<Key, Resume>) -> Self {
         let resumes: Vec<_> = resumes.iter().filter(|(key, _)| &*key.group == group).collect();
         if resumes.is_empty() {
@@ -39,14 +42,15 @@ impl ResumePoints {
         let mut points = Self::default();
         for (key, resume) in resumes {
             points.offsets.insert((key.topic, key.partition), resume.offset);
-            // Not the log start while there are commits: the partition may be old, and its member slow to begin.
+            // If the group has commits, start at the time of the oldest. The log start could replay an old partition
+            // whose member was merely slow to start.
             let since = oldest_commits.get(&key.topic).copied().map(Start::Timestamp);
             points.topics.extend(since.or(resume.is_expired.then_some(Start::Earliest)).map(|it| (key.topic, it)));
         }
         points
     }
 
-    /// Returns where the group continues in a partition; `None` if it is new there.
+    /// Returns the position at which the group resumes in a partition, or `None` if it has no history in that topic.
     pub(crate) fn of(&self, place: TopicIdPartition) -> Option<Start> {
         self.offsets.get(&place).copied().map(Start::Offset).or(self.topics.get(&place.0).copied())
     }

@@ -1,10 +1,9 @@
-//! Random lives of a group, seen by its consumers alone: what each was told, what it gave up, and nothing else.
+//! Randomized model tests of the group state machine, checked against what its consumers observe.
 //!
-//! What fails here in the field: two members work on one partition, and both commit (P10); a partition that nobody
-//! reads; a group that never comes to rest; a member that left or stalled and still has a say; partitions that
-//! wander. Joins, takeovers, stalls, late and missing releases, subscriptions and topics come in any order; after each
-//! step everything is compared. A seed that fails is printed, with the shortest way there; `HEADWATER_MODEL_SEED=n`
-//! runs that one alone.
+//! They guard against two members owning and committing one partition (P10), unassigned partitions, a group that never
+//! stabilizes, calls accepted from removed members, and needless partition moves. Joins, static takeovers, stalls, late
+//! and missing releases, and subscription and topic changes occur in random order. All invariants are checked after
+//! each step. A failure prints its seed and a minimal sequence of steps; `HEADWATER_MODEL_SEED=n` reruns that seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -26,27 +25,27 @@ const CASES: u32 = 160;
 const STEPS: usize = 80;
 
 #[test]
-fn a_cooperative_group_keeps_p10_and_comes_to_rest() {
+fn cooperative_group_keeps_p10_and_stabilizes() {
     live(0..6, Assignor::CooperativeSticky);
 }
 
 #[test]
-fn an_eager_sticky_group_keeps_p10_and_comes_to_rest() {
+fn eager_sticky_group_keeps_p10_and_stabilizes() {
     live(100..103, Assignor::Sticky);
 }
 
 #[test]
-fn a_range_group_keeps_p10_and_comes_to_rest() {
+fn range_group_keeps_p10_and_stabilizes() {
     live(200..203, Assignor::Range);
 }
 
 #[test]
-fn a_round_robin_group_keeps_p10_and_comes_to_rest() {
+fn round_robin_group_keeps_p10_and_stabilizes() {
     live(300..303, Assignor::RoundRobin);
 }
 
 #[test]
-fn what_need_not_move_is_never_asked_back() {
+fn cooperative_rebalance_revokes_only_partitions_that_move() {
     let counts = for_seeds(400..404, vec(change(), 1..20), |changes, counts| {
         let mut world = World::new(Assignor::CooperativeSticky);
         changes.into_iter().for_each(|change| world.change_and_compare(change));
@@ -76,7 +75,7 @@ fn live(seeds: Range<u64>, assignor: Assignor) {
     ]);
 }
 
-/// How often what happened, over all runs.
+/// The number of times that each kind of event occurred, across all runs.
 #[derive(Clone, Default, Debug)]
 struct Counts(BTreeMap<&'static str, u64>);
 
@@ -89,8 +88,9 @@ impl Counts {
         other.0.iter().for_each(|(what, times)| *self.0.entry(what).or_default() += times);
     }
 
-    /// A model in which something never happens says nothing about it.
-    #[allow(clippy::print_stdout, reason = "how much was tried is to be seen")]
+    /// Prints the counts and asserts that each listed event was recorded, so that the test cannot pass without
+    /// exercising it.
+    #[allow(clippy::print_stdout, reason = "shows the test's coverage")]
     fn show_and_require(&self, whats: &[&'static str]) {
         println!("{:?}", self.0);
         if std::env::var("HEADWATER_MODEL_SEED").is_err() {
@@ -99,7 +99,7 @@ impl Counts {
     }
 }
 
-#[allow(clippy::print_stdout, reason = "the seed of a run that fails is to be seen")]
+#[allow(clippy::print_stdout, reason = "shows the seed of a failing run")]
 fn for_seeds<T: std::fmt::Debug>(
     usual: Range<u64>,
     cases: impl Strategy<Value = T>,
@@ -125,24 +125,24 @@ fn for_seeds<T: std::fmt::Debug>(
     counts.into_inner()
 }
 
-// ── What can happen ──
+// ── Generated steps ──
 
-/// Seats and topics are meant modulo how many there are.
+/// One step of a random run. A `seat` is an index into `SEATS`, and `topics` is a bit mask.
 #[derive(Clone, Debug)]
 enum Step {
-    /// Who sat there before is heard of no more, or makes place where the seat has a static name.
+    /// Starts a new consumer in the slot. The previous one stops polling, or is replaced if the slot has a static name.
     Join {
         seat: usize,
         topics: u8,
     },
-    /// A consumer with another idea of sharing out.
+    /// A consumer tries to join with a conflicting assignor.
     Stranger {
         seat: usize,
     },
     Poll {
         seat: usize,
     },
-    /// Gives up what it was told to, or only the first of it.
+    /// Releases all revoked partitions, or only the first.
     Release {
         seat: usize,
         only_one: bool,
@@ -197,7 +197,7 @@ fn topic_change() -> impl Strategy<Value = TopicChange> {
     ]
 }
 
-/// One change at a time, in a group whose members all read everything.
+/// A single change to a group whose members all subscribe to every topic.
 #[derive(Clone, Copy, Debug)]
 enum Change {
     Join { seat: usize },
@@ -216,26 +216,26 @@ fn change() -> impl Strategy<Value = Change> {
     ]
 }
 
-// ── The world outside of the coordinator ──
+// ── Simulated consumers and topics ──
 
-/// The static names that consumers in these seats have: two fight for one.
+/// The static name of each consumer slot. Two slots share a name, to cause takeovers.
 const SEATS: [Option<&str>; 7] = [None, None, None, None, Some("a"), Some("a"), Some("b")];
 const TOPICS: usize = 4;
 
 const POLL_TIMEOUT: Duration = Duration::from_millis(1_000);
 const SESSION_TIMEOUT: Duration = Duration::from_millis(800);
 const REBALANCE_TIMEOUT: Duration = Duration::from_millis(600);
-/// Shorter than any timeout.
+/// The poll interval of a healthy consumer. It is shorter than every timeout.
 const BEAT: Duration = Duration::from_millis(150);
 
-/// A consumer, as it knows itself.
+/// A simulated consumer's own view of its membership.
 #[derive(Clone, Debug)]
 struct Client {
     id: MemberId,
     topics: BTreeSet<TopicId>,
     generation: u32,
     held: BTreeSet<TopicIdPartition>,
-    /// Of what it holds: what it was told to give up.
+    /// The held partitions that have been revoked.
     told: BTreeSet<TopicIdPartition>,
     last_poll: Duration,
 }
@@ -247,12 +247,12 @@ struct World {
     topics: BTreeMap<TopicId, TopicShape>,
     topics_made: u128,
     seats: [Option<Client>; SEATS.len()],
-    /// Members that will do nothing any more.
+    /// Members that have stopped polling but are not evicted yet.
     silent: Vec<Client>,
-    /// No members any more, whether they know or not.
+    /// Former members, whose calls must be rejected.
     ghosts: Vec<Client>,
     generation: u32,
-    /// P10: who had which partition in which generation.
+    /// The observed owner of each partition in each generation, for checking P10.
     witnesses: BTreeMap<(u32, TopicIdPartition), MemberId>,
     counts: Counts,
 }
@@ -301,7 +301,7 @@ impl World {
         self.compare();
     }
 
-    /// One in four chooses what there is not.
+    /// Returns the topics selected by `bits`. One bit selects a topic that does not exist.
     fn chosen(&self, bits: u8) -> BTreeSet<TopicId> {
         let ids = self.topics.keys().copied().chain([TopicId(999)]);
         ids.enumerate().filter(|(at, _)| bits >> at & 1 == 1).map(|(_, id)| id).collect()
@@ -328,7 +328,7 @@ impl World {
         let shapes = self.shapes();
         self.silent.extend(self.seats[seat].take());
         let replaced = self.index_of_name(SEATS[seat]);
-        let id = self.coordinator.join(self.now, spec, &shapes).expect("all agree");
+        let id = self.coordinator.join(self.now, spec, &shapes).expect("the assignors match");
         self.counts.count("joins", 1);
         if let Some(replaced) = replaced {
             self.counts.count("takeovers", 1);
@@ -339,7 +339,7 @@ impl World {
         self.seats[seat] = Some(client);
     }
 
-    /// The live member that has a static name. Its id tells: which seat it had is known to no one else.
+    /// Returns the ID of the active member that has the static name `name`.
     fn index_of_name(&self, name: Option<&str>) -> Option<MemberId> {
         let members = self.coordinator.describe().members;
         let named = members.iter().find(|member| name.is_some() && member.instance.as_deref() == name)?;
@@ -349,7 +349,7 @@ impl World {
     fn be_refused(&mut self, seat: usize) {
         let other = if self.assignor == Assignor::Range { Assignor::Sticky } else { Assignor::Range };
         let before = self.coordinator.describe();
-        // Alone, or with nobody but the member whose place is taken, anybody may have another idea.
+        // Any assignor is accepted if the group is empty or its only member is being replaced.
         if before.members.iter().all(|member| SEATS[seat].is_some() && member.instance.as_deref() == SEATS[seat]) {
             return;
         }
@@ -399,7 +399,7 @@ impl World {
         client.told.retain(|partition| !some.contains(partition));
         client.held.retain(|partition| !some.contains(partition));
         if client.told.is_empty() {
-            // Nothing comes of giving up what was not to be given up, nor of what others have.
+            // Also release partitions that were not revoked or belong to other members. That must have no effect.
             let all = shapes.iter().flat_map(|(id, shape)| (0..shape.partitions).map(|partition| (*id, partition)));
             let settled = client.generation == self.coordinator.describe().generation;
             some.extend(all.filter(|partition| settled || !client.held.contains(partition)));
@@ -425,7 +425,7 @@ impl World {
             let client = self.live().find(|client| client.id == evicted.member).expect("a live member was evicted");
             let has_polled = client.last_poll + POLL_TIMEOUT > self.now;
             if has_polled {
-                // Then it has something to give up, or has not even heard that it has.
+                // The member must have missed a release deadline, possibly before it learned of the revocation.
                 let is_behind = !client.told.is_empty() || client.generation < self.coordinator.describe().generation;
                 assert!(is_behind, "{client:?} was evicted: {}", evicted.reason);
             }
@@ -446,7 +446,7 @@ impl World {
         match change {
             TopicChange::Create { topic, partitions } if existing(&self.topics, topic).is_none() => {
                 self.topics_made += 1;
-                // Ids do not go up with time.
+                // Topic IDs are deliberately not in creation order.
                 let id = TopicId(self.topics_made * 7 % 101);
                 self.topics.insert(id, TopicShape { name: named(topic), partitions });
             }
@@ -470,7 +470,7 @@ impl World {
         self.seats.iter().flatten().chain(&self.silent)
     }
 
-    /// Puts a member that is none any more among the ghosts.
+    /// Moves a removed member to the list of former members.
     fn bury(&mut self, id: MemberId) {
         let seat = self.seats.iter_mut().find_map(|seat| seat.take_if(|client| client.id == id));
         self.ghosts.extend(seat);
@@ -479,7 +479,7 @@ impl World {
         self.ghosts.drain(..excess);
     }
 
-    /// Everything that must hold at every moment.
+    /// Checks the invariants that must hold after every step.
     fn compare(&mut self) {
         let group = self.coordinator.describe();
         assert!(group.generation >= self.generation, "from generation {} to {}", self.generation, group.generation);
@@ -512,27 +512,30 @@ impl World {
             ];
             refusals.extend(some.iter().map(|partition| self.coordinator.may_commit(ghost.id, *partition)));
             for refusal in refusals {
-                assert!(matches!(refusal, Err(Error::Evicted { .. })), "{ghost:?} still has a say: {refusal:?}");
+                assert!(
+                    matches!(refusal, Err(Error::Evicted { .. })),
+                    "{ghost:?} was removed, but its call was not rejected: {refusal:?}"
+                );
                 self.counts.count("late", 1);
             }
         }
     }
 
-    /// Who is silent is evicted; the others do their part until the group has come to rest. Then every partition that
-    /// somebody wants has one reader, and the shares are what the assignor would give once more.
+    /// Advances time until stalled members are evicted and the group is stable. Then checks that the owned partitions
+    /// equal a fresh run of the assignor.
     fn settle(&mut self) {
         self.tick();
         let beats = POLL_TIMEOUT.as_millis() / BEAT.as_millis() + 1;
         for _ in 0..beats {
-            // Twice: what is heard at a poll is given up at the next.
+            // Two rounds: a revocation from one poll is released before the next.
             (0..2).for_each(|_| self.do_their_part());
             self.now += BEAT;
             let before = self.seats.iter().flatten().count();
             self.tick();
-            assert_eq!(before, self.seats.iter().flatten().count(), "somebody was evicted who did its part");
+            assert_eq!(before, self.seats.iter().flatten().count(), "a healthy member was evicted");
         }
         assert!(self.silent.is_empty(), "{:?} is silent, and still a member", self.silent);
-        // Heard, released, granted: what the last has released is granted to the first one round later.
+        // Three rounds (revoke, release, grant), because the first member gets the last one's partitions a round later.
         (0..3).for_each(|_| self.do_their_part());
         self.compare();
         let group = self.coordinator.describe();
@@ -558,13 +561,14 @@ impl World {
         }
     }
 
-    /// Everybody reads everything: then what stays where it was is counted against what could have stayed.
+    /// Applies one change with all members subscribed to every topic, and checks that as few partitions as possible
+    /// move.
     fn change_and_compare(&mut self, change: Change) {
         let before = self.shares();
         let revocations = self.counts.0.get("revocations").copied().unwrap_or(0);
         let everything = |world: &Self| world.topics.keys().copied().collect::<BTreeSet<_>>();
         match change {
-            // One change: nobody falls silent for it.
+            // Skip a join that would also stall the slot's current member, because that would be two changes.
             Change::Join { seat } if SEATS[seat].is_none() && self.seats[seat].is_some() => {}
             Change::Join { seat } => self.join(seat, everything(self)),
             Change::Leave { seat } => self.leave(seat, Coordinator::dismiss),
@@ -590,14 +594,14 @@ impl World {
         let most = stayed.iter().map(|(had, _)| (*had).min(even)).sum::<usize>() + above.min(longer);
         let kept = stayed.iter().map(|(_, kept)| kept).sum::<usize>();
         assert_eq!(kept, most, "from {before:?} to {after:?}");
-        // And nothing was asked back that stayed: not even for a moment.
+        // No partition that kept its owner was revoked, even temporarily.
         let gone = before.iter().filter(|(name, _)| after.contains_key(*name));
         let gone: usize = gone.map(|(name, held)| held.difference(&after[name]).count()).sum();
         let asked = self.counts.0.get("revocations").copied().unwrap_or(0) - revocations;
         assert_eq!(asked, gone as u64, "from {before:?} to {after:?}");
     }
 
-    /// By static name, or by id.
+    /// Returns each member's partitions, keyed by static name or else by member ID.
     fn shares(&self) -> BTreeMap<String, BTreeSet<TopicIdPartition>> {
         let name = |(seat, client): (&Option<&str>, &Client)| {
             (seat.map_or_else(|| client.id.to_string(), String::from), client.held.clone())

@@ -1,18 +1,18 @@
-//! What there is to be shared out: the topics, each with its name and its number of partitions.
+//! The topic metadata that partition assignment needs: names and partition counts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::common::types::{PartitionId, TopicId, TopicName, TopicPartition};
 
-/// A partition by its topic's identity: another topic under the same name is another one.
+/// A partition identified by topic ID, so that a recreated topic with the same name has different partitions.
 pub(crate) type TopicIdPartition = (TopicId, PartitionId);
 
-/// The topics that there are at one time. Cheap to clone.
+/// A snapshot of all topics' names and partition counts. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Topics(Arc<BTreeMap<TopicId, TopicShape>>);
 
-/// What is shared out of one topic.
+/// The name and partition count of one topic.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct TopicShape {
     pub(crate) name: TopicName,
@@ -26,14 +26,14 @@ impl FromIterator<(TopicId, TopicShape)> for Topics {
 }
 
 impl Topics {
-    /// All topics, by id.
+    /// Iterates over all topics in ID order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (TopicId, &TopicShape)> {
         self.0.iter().map(|(id, shape)| (*id, shape))
     }
 
-    /// The partition as people know it; by the topic's id where there is no such topic any more.
+    /// Returns the partition with its topic's name. If the topic was deleted, its ID is used as the name.
     pub(crate) fn name_of(&self, (topic, partition): TopicIdPartition) -> TopicPartition {
-        let gone = || TopicName::new(&topic.to_string()).expect("an id in hex keeps the grammar of names");
+        let gone = || TopicName::new(&topic.to_string()).expect("a hex topic ID is a valid topic name");
         TopicPartition { topic: self.0.get(&topic).map_or_else(gone, |shape| shape.name.clone()), partition }
     }
 }

@@ -1,4 +1,4 @@
-//! What somebody who looks after groups asks of whoever coordinates them, on this host or on another.
+//! Admin requests to the group coordinator, which may be on this node or another, and their responses.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,39 +8,39 @@ use crate::broker::group::state_machine::{GroupDescription, GroupState};
 use crate::broker::group::topic_metadata::TopicIdPartition;
 
 rpc_messages!(
-    /// A question, or something to be done. To do it twice does no harm.
+    /// An admin request to the group coordinator. Every request is idempotent.
     #[derive(Clone, Debug)]
     pub(crate) enum Inquiry {
-        /// Which groups are there?
+        /// Lists all groups.
         List,
-        /// Who reads for this one?
+        /// Describes the members of the named group.
         Describe(String),
-        /// What it has committed for these partitions, or for all, is forgotten.
+        /// Deletes the group's committed offsets in `places`, or in all partitions if that is `None`.
         Forget { group: String, places: Option<Vec<TopicIdPartition>> },
-        /// It is set to another place, with a note.
+        /// Overwrites the group's committed offsets, and stores `metadata` with each.
         Set { group: String, commits: Vec<Commit>, metadata: String },
     }
 
-    /// What is answered.
+    /// The coordinator's response to an admin request.
     #[derive(Clone, Debug)]
     pub(crate) enum Findings {
-        /// By name, with how many read for it.
+        /// The state and member count of each group, by name.
         Listed(BTreeMap<String, (GroupState, usize)>),
         Described {
             live: Option<GroupDescription>,
-            /// The uptime of whoever answers.
+            /// The coordinator's uptime, against which the members' poll times are measured.
             now: Duration,
-            /// Somebody reads for it alone.
+            /// Whether the group is reserved for exclusive use.
             is_taken: bool,
         },
-        /// So many offsets.
+        /// The number of committed offsets that were deleted.
         Forgotten(usize),
         Set,
     }
 );
 
 impl Inquiry {
-    /// The group that it is about; empty for all.
+    /// Returns the name of the group that the request is for, or an empty string for `List`.
     pub(crate) fn group(&self) -> &str {
         match self {
             Self::List => "",

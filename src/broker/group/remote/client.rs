@@ -1,8 +1,8 @@
-//! A consumer's place in a group that another host coordinates: what it has to say, and what there is to hear.
+//! The consumer's side of a session with a group coordinator in a cluster.
 //!
-//! The consumer takes and leaves it here, and waits for nobody but where it commits. A [`Carrier`] brings it to the
-//! coordinator and back, and says with it whether the consumer is alive: whoever neither polls nor waits for records is
-//! silent, and evicted in time.
+//! The consumer queues operations in a [`Mailbox`] and reads assignment changes from it. After joining, it blocks only
+//! for commits. A [`GroupTransport`] exchanges the mailbox's contents with the coordinator and reports whether the
+//! consumer is alive. A consumer that neither polls nor waits for records is evicted after its poll timeout.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -22,33 +22,33 @@ use crate::platform::sync::{AtomicU64, Ordering};
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
-/// Carries what members have to say to whoever coordinates their groups.
+/// Forwards member operations and admin requests to the node that is the group coordinator.
 pub(crate) trait Carrier: Send + Sync + fmt::Debug {
-    /// Sees to a post until its consumer has left it, or it has ended.
+    /// Starts exchanging heartbeats for a mailbox in the background, until its consumer leaves or the membership ends.
     fn carry(&self, post: Arc<Post>);
 
-    /// Has whoever coordinates look into something, and waits for it.
+    /// Sends an admin request to the coordinator and blocks for the response.
     ///
     /// # Errors
-    /// Why that is refused, or that nobody coordinates.
+    /// The coordinator's error, or an error if no coordinator is reachable.
     fn ask(&self, inquiry: Inquiry) -> Result<Findings>;
 }
 
-/// The consumer's end. When it is dropped the member leaves.
+/// A consumer's handle to its membership at a cluster's coordinator. Dropping it leaves the group.
 #[derive(Debug)]
 pub(crate) struct Away(Arc<Post>);
 
-/// What the two ends share.
+/// The state shared by a remote member and the transport task that talks to its coordinator.
 #[derive(Debug)]
 pub(crate) struct Post {
     pub(crate) group: String,
     pub(crate) spec: JoinSpec,
     pub(crate) arrival: Arrival,
-    /// Rises with what there is to hear.
+    /// Increases with every response from the coordinator, and when the membership ends.
     version: AtomicU64,
-    /// For the consumer: there is something to hear.
+    /// Wakes the consumer when `version` increases.
     news: Notify,
-    /// For the carrier: there is something to say.
+    /// Wakes the transport when there is something to send.
     calls: Notify,
     state: Mutex<State>,
 }
@@ -59,20 +59,20 @@ struct State {
     generation: u32,
     assigned: Vec<TopicIdPartition>,
     revoke: Vec<TopicIdPartition>,
-    /// What is known of the partitions that are the member's.
+    /// Cached offsets of the partitions that the member owns.
     granted: BTreeMap<TopicIdPartition, Granted>,
-    /// The last answer.
+    /// Sequence number of the last response received.
     heard: u64,
-    /// Those that the coordinator has not done, as far as is known.
+    /// Operations that the coordinator has not acknowledged.
     errands: VecDeque<Errand>,
-    /// The number of the first of them.
+    /// Sequence number of the first unacknowledged operation.
     first: u64,
-    /// Who waits for a commit, by the errand's number.
+    /// Result slots of the pending commits, by operation number.
     commits: BTreeMap<u64, Arc<Outcome>>,
     has_polled: bool,
-    /// How many waits for records there are.
+    /// Number of waits for records that are in progress.
     waits: usize,
-    /// The coordinator was told last that the consumer does not poll.
+    /// Whether the last heartbeat reported that the consumer is not polling.
     is_silent: bool,
     has_left: bool,
 }
@@ -81,11 +81,11 @@ struct State {
 enum Standing {
     Joining,
     Member(MemberId),
-    /// It is none any more, or never was.
+    /// The join failed or the membership has ended, with this error.
     Ended(Error),
 }
 
-/// What came of a commit.
+/// The eventual result of a commit that was sent to the coordinator.
 #[derive(Debug)]
 pub(crate) struct Outcome {
     known: OnceLock<Result<()>>,
@@ -94,30 +94,31 @@ pub(crate) struct Outcome {
 
 impl Outcome {
     fn tell(&self, outcome: Result<()>) {
-        // Told twice if an answer was lost, and then the same.
+        // A lost response can deliver the same result twice, so a second `set` is ignored.
         let _ = self.known.set(outcome);
         self.news.notify_all();
     }
 
-    /// Waits for it as a thread.
+    /// Blocks until the commit's result is known.
     ///
     /// # Errors
-    /// Why it was not done; with [`Error::Evicted`] it may have been, where the coordinator was lost.
+    /// The reason why the commit failed. After [`Error::Evicted`] it may still have been applied, if the coordinator
+    /// was lost.
     pub(crate) fn wait(&self) -> Result<()> {
         self.news.wait(Deadline::never(), || self.known.get().cloned()).expect("there is no deadline")
     }
 
-    /// Waits for it as a task.
+    /// Async variant of [`wait`](Self::wait).
     ///
     /// # Errors
-    /// As [`wait`](Self::wait).
+    /// The errors of [`wait`](Self::wait).
     pub(crate) async fn until(&self) -> Result<()> {
         self.news.until(|| self.known.get().cloned()).await
     }
 }
 
 impl Away {
-    /// A place that is still to be taken, by a carrier.
+    /// Creates a member and starts its join through `carrier`, without waiting for the result.
     pub(crate) fn new(group: &str, spec: JoinSpec, arrival: Arrival, carrier: &dyn Carrier) -> Self {
         let state = State {
             standing: Standing::Joining,
@@ -141,10 +142,10 @@ impl Away {
         this
     }
 
-    /// Waits until it is a member and knows what it has.
+    /// Blocks until the coordinator has accepted the join and sent its first response.
     ///
     /// # Errors
-    /// Why it never will be one.
+    /// The reason why the join failed.
     pub(crate) fn wait_joined(&self) -> Result<()> {
         let joined = || match &self.0.state.lock().standing {
             Standing::Joining => None,
@@ -154,12 +155,12 @@ impl Away {
         self.0.news.wait(Deadline::never(), joined).expect("there is no deadline")
     }
 
-    /// The group's name.
+    /// Returns the group's name.
     pub(crate) fn group(&self) -> &str {
         &self.0.group
     }
 
-    /// How the coordinator calls it; 0 until it is a member.
+    /// Returns the member ID, or 0 before the join completes and after the membership ends.
     pub(crate) fn id(&self) -> MemberId {
         match self.0.state.lock().standing {
             Standing::Member(id) => id,
@@ -167,21 +168,21 @@ impl Away {
         }
     }
 
-    /// News, for whoever waits.
+    /// Returns the notifier that fires when the coordinator responds or the membership ends.
     pub(crate) fn news(&self) -> &Notify {
         &self.0.news
     }
 
-    /// Rises with the news.
+    /// Returns a counter that increases when the coordinator responds or the membership ends.
     pub(crate) fn version(&self) -> u64 {
-        // Relaxed: asked after `news` was armed, whose fences order it.
+        // Relaxed: callers register with `changed` first, whose fences order the load.
         self.0.version.load(Ordering::Relaxed)
     }
 
-    /// A sign of life; says what the coordinator has said since.
+    /// Records a poll and returns the assignment changes received since the last one.
     ///
     /// # Errors
-    /// [`Error::Evicted`], or why it was not let in.
+    /// [`Error::Evicted`], or the reason why the join failed.
     pub(crate) fn sync(&self) -> Result<Heartbeat> {
         let mut state = self.0.state.lock();
         if let Standing::Ended(error) = &state.standing {
@@ -198,18 +199,18 @@ impl Away {
         Ok(heartbeat)
     }
 
-    /// Wants other topics.
+    /// Queues a change of subscription.
     ///
     /// # Errors
-    /// As [`sync`](Self::sync).
+    /// The errors of [`sync`](Self::sync).
     pub(crate) fn subscribe(&self, topics: BTreeSet<TopicId>) -> Result<()> {
         self.send(|_| Errand::Subscribe(topics)).map(drop)
     }
 
-    /// Gives partitions up.
+    /// Queues the release of revoked partitions.
     pub(crate) fn release(&self, partitions: &[TopicIdPartition]) {
         if !partitions.is_empty() {
-            // Who was evicted has nothing left to give.
+            // The error is ignored, because an evicted member owns no partitions.
             let _ = self.send(|state| {
                 partitions.iter().for_each(|place| _ = state.granted.remove(place));
                 // A new coordinator may have repeated the revocation.
@@ -219,22 +220,23 @@ impl Away {
         }
     }
 
-    /// Where the group goes on in a partition of this member's, if it has committed there.
+    /// Returns the cached committed offset of a partition that this member owns, if there is one.
     pub(crate) fn committed(&self, place: TopicIdPartition) -> Option<Offset> {
         self.0.state.lock().granted.get(&place)?.committed
     }
 
-    /// As [`Membership::begin`](crate::broker::group::active::Membership::begin).
+    /// Returns the committed offset or recorded start offset of a partition. If neither exists, calls `start` and
+    /// reports its result to the coordinator as the start offset.
     ///
     /// # Errors
-    /// Those of `start`.
+    /// The error of `start`.
     pub(crate) fn begin(&self, place: TopicIdPartition, start: impl FnOnce() -> Result<Offset>) -> Result<Offset> {
         let known = self.0.state.lock().granted.get(&place).cloned();
         if let Some(offset) = known.and_then(|granted| granted.committed.or(granted.begun)) {
             return Ok(offset);
         }
         let offset = start()?;
-        // Who was evicted begins nothing.
+        // The error is ignored, because an evicted member has no start offset to record.
         let _ = self.send(|state| {
             state.granted.entry(place).and_modify(|granted| granted.begun = Some(offset));
             Errand::Begin(place, offset)
@@ -242,23 +244,24 @@ impl Away {
         Ok(offset)
     }
 
-    /// All that the group had committed when a sole reader took it.
+    /// Returns the cached offsets of all granted partitions. An exclusive reader is granted every partition that had a
+    /// commit when it reserved the group.
     pub(crate) fn all_committed(&self) -> Vec<Granted> {
         self.0.state.lock().granted.values().cloned().collect()
     }
 
-    /// Has the coordinator commit, and note something beside.
+    /// Queues an offset commit with `metadata`, and returns a handle to its result.
     ///
     /// # Errors
-    /// As [`sync`](Self::sync).
+    /// The errors of [`sync`](Self::sync).
     pub(crate) fn commit(&self, commits: &[Commit], metadata: &'static str) -> Result<Arc<Outcome>> {
         self.send_commit(Errand::Commit(commits.to_vec(), metadata.into()))
     }
 
-    /// Sends an errand that commits.
+    /// Queues a `Commit` or `CommitWith` operation, and returns a handle to its result.
     ///
     /// # Errors
-    /// As [`sync`](Self::sync).
+    /// The errors of [`sync`](Self::sync).
     pub(crate) fn send_commit(&self, errand: Errand) -> Result<Arc<Outcome>> {
         let outcome = Arc::new(Outcome { known: OnceLock::new(), news: Notify::new() });
         let theirs = Arc::clone(&outcome);
@@ -282,14 +285,15 @@ impl Away {
         Ok(())
     }
 
-    /// Waits from now on, until the guard is dropped: it counts as alive meanwhile.
+    /// Marks the member as waiting for records until the guard is dropped. A waiting member does not hit its poll
+    /// timeout.
     pub(crate) fn wait(&self) -> Waits {
         self.0.state.lock().waits += 1;
         Waits(Arc::clone(&self.0))
     }
 }
 
-/// A member that waits for records.
+/// Guard that keeps a remote member alive while it waits for records.
 #[derive(Debug)]
 pub(crate) struct Waits(Arc<Post>);
 
@@ -297,7 +301,7 @@ impl Drop for Waits {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
         state.waits -= 1;
-        // It was alive up to now.
+        // The end of a wait counts as a poll.
         state.has_polled = true;
     }
 }
@@ -309,25 +313,25 @@ impl Drop for Away {
 }
 
 impl Post {
-    /// The consumer is gone, or is to be.
+    /// Signals the transport to leave the group.
     pub(crate) fn leave(&self) {
         self.state.lock().has_left = true;
         self.calls.notify_all();
     }
 }
 
-/// The carrier's end.
+/// The methods that the transport calls.
 impl Post {
     pub(crate) fn has_left(&self) -> bool {
         self.state.lock().has_left
     }
 
-    /// Another coordinator is told, which has answered nothing yet.
+    /// Resets the response sequence number, because a new coordinator starts counting again.
     pub(crate) fn begin_anew(&self) {
         self.state.lock().heard = 0;
     }
 
-    /// What there is to say now.
+    /// Builds the next heartbeat request, which includes all unacknowledged operations.
     pub(crate) fn call(&self) -> Call {
         let mut state = self.state.lock();
         let is_alive = std::mem::take(&mut state.has_polled) || state.waits > 0;
@@ -336,7 +340,8 @@ impl Post {
         Call { heard: state.heard, first: state.first, errands, is_alive }
     }
 
-    /// Waits until there is something to say that does not have time.
+    /// Waits until a request should be sent before the next regular heartbeat: an operation is queued, the consumer has
+    /// resumed polling, or it has left.
     pub(crate) async fn until_call(&self) {
         let has_news = || {
             let state = self.state.lock();
@@ -346,7 +351,7 @@ impl Post {
         self.calls.until(has_news).await;
     }
 
-    /// The coordinator has answered.
+    /// Applies a heartbeat response and completes the commits that it reports. Stale responses are ignored.
     pub(crate) fn hear(&self, member: MemberId, answer: Answer) {
         let Answer { number, done, generation, mut assigned, mut revoke, commits } = answer;
         let mut outcomes = Vec::new();
@@ -357,7 +362,8 @@ impl Post {
             }
             (state.heard, state.standing) = (number, Standing::Member(member));
             state.generation = generation;
-            // A new coordinator repeats what the member has, including what it has released since its call.
+            // A new coordinator repeats the whole assignment, including partitions that the member released after
+            // sending the request.
             let released = state.released_from(done);
             assigned.retain(|granted| !released.contains(&granted.place));
             revoke.retain(|place| !released.contains(place));
@@ -388,7 +394,7 @@ impl Post {
         self.tell();
     }
 
-    /// The member is none any more, or never was. Whoever waits for a commit is told, too.
+    /// Ends the membership with `error`, and fails all pending commits with it.
     pub(crate) fn end(&self, error: Error) {
         let commits = {
             let mut state = self.state.lock();
@@ -403,14 +409,14 @@ impl Post {
     }
 
     fn tell(&self) {
-        // Relaxed: who reads it has armed `news`, whose fences order it.
+        // Relaxed: readers register with `changed` first, whose fences order the load.
         self.version.fetch_add(1, Ordering::Relaxed);
         self.news.notify_all();
     }
 }
 
 impl State {
-    /// Returns the partitions that are released by the errands numbered `number` and higher.
+    /// Returns the partitions released by the queued operations numbered `number` and higher.
     fn released_from(&self, number: u64) -> BTreeSet<TopicIdPartition> {
         let pending = (self.first..).zip(&self.errands).filter(|(at, _)| *at >= number);
         let released = pending.filter_map(|(_, errand)| match errand {
@@ -425,7 +431,7 @@ impl State {
 mod tests {
     use super::*;
 
-    /// Leaves everything to the test.
+    /// A transport that only stores the mailbox, so that the test can act as the coordinator.
     #[derive(Debug, Default)]
     struct Idle(Mutex<Option<Arc<Post>>>);
 
@@ -442,7 +448,7 @@ mod tests {
     fn member() -> (Away, Arc<Post>) {
         let carrier = Idle::default();
         let away = Away::new("g", JoinSpec::alone(), Arrival::First, &carrier);
-        let post = carrier.0.lock().take().expect("it was carried");
+        let post = carrier.0.lock().take().expect("the transport received the mailbox");
         (away, post)
     }
 
@@ -451,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_heard_of_is_said_again_and_what_was_is_not() {
+    fn only_unacknowledged_operations_are_resent() {
         let (away, post) = member();
         let place = (TopicId(1), 0);
         away.release(&[place]);
@@ -467,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn a_consumer_that_neither_polls_nor_waits_is_silent() {
+    fn consumer_is_alive_only_while_polling_or_waiting() {
         let (away, post) = member();
         assert!(post.call().is_alive, "it has just joined");
         assert!(!post.call().is_alive);
@@ -476,12 +482,12 @@ mod tests {
         drop(waits);
         assert!(post.call().is_alive, "it was alive up to now");
         assert!(!post.call().is_alive);
-        away.sync().expect("a member to be");
+        away.sync().expect("the member is still joining");
         assert!(post.call().is_alive);
     }
 
     #[test]
-    fn whoever_waits_for_a_commit_hears_of_the_end() {
+    fn pending_commit_fails_when_membership_ends() {
         let (away, post) = member();
         let outcome = away.commit(&[Commit { topic: TopicId(1), partition: 0, offset: 7 }], "").expect("taken");
         post.end(Error::Closed { what: "the broker" });

@@ -1,4 +1,4 @@
-//! What a consumer and a coordinator on another host have to say to each other.
+//! The RPC messages between a consumer and the group coordinator of a cluster.
 
 use std::collections::BTreeSet;
 
@@ -10,71 +10,72 @@ use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 
 rpc_messages!(
-    /// How somebody comes to a group.
+    /// The way in which a consumer joins a group.
     #[derive(Clone, Copy, PartialEq, Eq, Debug)]
     pub(crate) enum Arrival {
         First,
-        /// After it was evicted: it takes nobody's name then.
+        /// A rejoin after an eviction, which never takes a static name from an active member.
         Again,
-        /// To have the group for itself, as a queue does.
+        /// A reservation of the group for exclusive use, as by a work queue.
         Alone,
     }
 
-    /// Something that a member has the coordinator do.
+    /// An operation that a member asks the coordinator to apply.
     #[derive(Clone, PartialEq, Eq, Debug)]
     pub(crate) enum Errand {
         Subscribe(BTreeSet<TopicId>),
         Release(Vec<TopicIdPartition>),
-        /// The group has begun there.
+        /// Records the group's start offset in a partition without a commit.
         Begin(TopicIdPartition, Offset),
-        /// With what is noted beside.
+        /// Commits offsets, with metadata.
         Commit(Vec<Commit>, String),
-        /// With an atomic batch: all of both, or nothing.
+        /// Commits offsets and appends an atomic batch. Either both are applied or neither.
         CommitWith(Vec<Commit>, Vec<Parcel>),
     }
 
-    /// What a member says. Nothing is waited for on the way: so whatever is not heard of is said again.
+    /// A member's heartbeat request. Requests and responses can be lost, so each request repeats all unacknowledged
+    /// operations.
     #[derive(Clone, PartialEq, Eq, Debug)]
     pub(crate) struct Call {
-        /// The last answer that it has heard.
+        /// Sequence number of the last response that the member received.
         pub(crate) heard: u64,
-        /// The number of the first errand; the others count on from there.
+        /// Sequence number of the first entry of `operations`. The others follow consecutively.
         pub(crate) first: u64,
         pub(crate) errands: Vec<Errand>,
-        /// It has polled since it said so last, or waits for records.
+        /// Whether the consumer has polled since the previous request, or is waiting for records.
         pub(crate) is_alive: bool,
     }
 
-    /// What it is told.
+    /// The coordinator's response to a heartbeat request.
     #[derive(Clone, PartialEq, Eq, Debug)]
     pub(crate) struct Answer {
-        /// Higher with each answer.
+        /// Sequence number of this response, which increases with each one.
         pub(crate) number: u64,
-        /// The number of the first errand that was not done.
+        /// Sequence number of the first operation that the coordinator has not applied.
         pub(crate) done: u64,
         pub(crate) generation: u32,
         pub(crate) assigned: Vec<Granted>,
         pub(crate) revoke: Vec<TopicIdPartition>,
-        /// What came of commits, by the errands' numbers.
+        /// Results of commits, by operation number.
         pub(crate) commits: Vec<(u64, Result<(), Refused>)>,
     }
 
-    /// A partition that is the member's from now on.
+    /// A partition newly assigned to a member, with the offsets needed to start consuming it.
     #[derive(Clone, PartialEq, Eq, Debug)]
     pub(crate) struct Granted {
         pub(crate) place: TopicIdPartition,
-        /// Where the group goes on.
+        /// The group's committed offset.
         pub(crate) committed: Option<Offset>,
-        /// Where it has begun, if it has committed nothing.
+        /// The group's recorded start offset, which applies if there is no committed offset.
         pub(crate) begun: Option<Offset>,
-        /// What was noted with the commit.
+        /// The metadata stored with the committed offset.
         pub(crate) metadata: String,
     }
 
-    /// Why a coordinator does not do something.
+    /// An error from the group coordinator, in the form sent between nodes.
     #[derive(Clone, PartialEq, Eq, Debug)]
     pub(crate) enum Refused {
-        /// It is none, or none any more: another may be.
+        /// The node is not the coordinator, or no longer is. The client should find the current one.
         NotCoordinator,
         Evicted {
             reason: String,
@@ -89,7 +90,7 @@ rpc_messages!(
             reason: String,
         },
         Other(String),
-        /// Somebody reads for the group: so many.
+        /// The group still has this many members.
         NotEmpty(usize),
     }
 );
@@ -111,7 +112,7 @@ impl From<Error> for Refused {
 }
 
 impl Refused {
-    /// The same for a consumer of this host.
+    /// Converts the coordinator's error into the [`Error`] that a local consumer of `group` gets.
     pub(crate) fn explain(self, group: &str) -> Error {
         let group = group.to_owned();
         match self {

@@ -1,20 +1,19 @@
-//! One group: its members, and who owns which partition in which generation.
+//! The state machine of one group: its members, and the owner of each partition in each generation.
 //!
-//! A state machine that waits for nobody: whoever calls moves it on, and time is an argument. Whenever members,
-//! subscriptions or topics change, the partitions are shared out anew. If that gives anybody another share, the
-//! group's generation rises by one; the shares of one generation have no partition in common. From there on each
-//! member goes its own way to its share, by polling:
+//! It never blocks. Only calls advance it, and the current time is an argument. Whenever members, subscriptions or
+//! topics change, it recomputes the target assignment. If any member's target changes, the generation increases by one.
+//! The targets of one generation are disjoint. Each member then converges on its target independently, by polling:
 //!
-//! 1. It hears what it has to give up. It owns that until it has released it, and may commit for it.
-//! 2. Once it has nothing left to give up, the generation becomes its own.
-//! 3. It is granted what is in its share and owned by nobody, now and at later polls. Where the assignor is eager,
-//!    not before every member has given up all that it had to.
+//! 1. The member learns which partitions are revoked. It owns them, and may commit for them, until it releases them.
+//! 2. Once it has released them all, it advances to the group's generation.
+//! 3. In this and later polls, it is granted the partitions of its target that have no owner. With an eager assignor,
+//!    nothing is granted until every member has released its revoked partitions.
 //!
-//! P10 follows. Nobody is granted what has an owner; so no two own a partition at one time. A member holds nothing
-//! outside the share of the generation it has made its own; so no two own a partition in one generation.
+//! This gives guarantee P10. An owned partition is never granted, so no partition has two owners at one time. A member
+//! owns nothing outside its target for its current generation, so no partition has two owners in one generation.
 //!
-//! Who does not poll, or does not release in time, is evicted: what it owned is free from that moment, and what it
-//! still does with it, a commit above all, is refused.
+//! A member that does not poll or release in time is evicted. Its partitions are free at once, and its later calls,
+//! including commits, are rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,67 +25,69 @@ use crate::common::config::Assignor;
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicId;
 
-/// The coordinator of one group. Kept for as long as somebody may remember an id that it gave.
+/// The membership and assignment state of one group. It must live as long as any caller holds a member ID that it
+/// issued.
 #[derive(Debug)]
 pub(crate) struct Coordinator {
     group: String,
     topics: Topics,
-    /// Rises with every new target. 0 until anybody had a share.
+    /// Increases with every new target assignment. It is 0 in a new group, before the first assignment.
     generation: u32,
-    /// Rises whenever somebody may have something new to hear.
+    /// Increases whenever a member's next poll may return something new.
     version: u64,
     /// The next generation is higher than this one, which an earlier coordinator may have reached.
     generation_floor: u32,
     /// Counts the polls that changed a member.
     member_changes: u64,
-    /// Those who are here, and static ones whose places are kept.
+    /// Active members, and static members that have left but whose assignments are kept.
     members: BTreeMap<MemberId, Member>,
-    /// Static names.
+    /// Member IDs by static name (`group.instance.id`).
     names: BTreeMap<String, MemberId>,
     owners: BTreeMap<TopicIdPartition, MemberId>,
     next_id: u64,
-    /// Why the last [`GONE_MAX`] of them are no members any more.
+    /// The reason for each removal, for up to [`GONE_MAX`] former members.
     gone: BTreeMap<MemberId, &'static str>,
-    /// Nobody is late before.
+    /// Lower bound on the next deadline: no member times out earlier.
     tick_at: Duration,
 }
 
-/// The answer to a poll.
+/// The result of a member's poll: its generation and the changes to its assignment.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Heartbeat {
-    /// The last generation whose share the member has made its own.
+    /// The latest generation that the member has caught up with.
     pub(crate) generation: u32,
-    /// Partitions that are the member's from now on. Each is named once.
+    /// Newly assigned partitions. Each assignment is reported once.
     pub(crate) assigned: Vec<TopicIdPartition>,
-    /// Partitions to be given up: the member's until it [releases](Coordinator::release) them. Each is named once.
+    /// Newly revoked partitions, which the member owns until it [releases](GroupStateMachine::release) them. Each
+    /// revocation is reported once.
     pub(crate) revoke: Vec<TopicIdPartition>,
 }
 
-/// How far a group is.
+/// The rebalance state of a consumer group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[cfg_attr(any(feature = "json", feature = "network"), derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub enum GroupState {
-    /// It has no members.
+    /// The group has no members.
     Empty,
-    /// Somebody has yet to give up or to take on partitions.
+    /// At least one member still has to release or receive partitions.
     Rebalancing,
-    /// Everybody has the share that was meant for it, and knows.
+    /// Every member has received its full assignment for the current generation.
     Stable,
 }
 
-/// A group as it is listed.
+/// A group's state and members, as returned to admin requests.
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct GroupDescription {
     pub(crate) state: GroupState,
     pub(crate) generation: u32,
-    /// None while it has no members.
+    /// The assignor in use, or `None` if the group has no members.
     pub(crate) assignor: Option<Assignor>,
     pub(crate) members: Vec<MemberDescription>,
 }
 
-/// A member as it is listed.
+/// A member's subscription and assignment, as returned to admin requests.
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct MemberDescription {
@@ -94,10 +95,10 @@ pub(crate) struct MemberDescription {
     pub(crate) instance: Option<String>,
     pub(crate) topics: BTreeSet<TopicId>,
     pub(crate) owned: Vec<TopicIdPartition>,
-    /// What is to be its share.
+    /// The member's target assignment.
     pub(crate) target: Vec<TopicIdPartition>,
     pub(crate) generation: u32,
-    /// In the clock's uptime; `None` while a static member is away.
+    /// Uptime of the last poll, or `None` for a static member that has left.
     pub(crate) last_poll: Option<Duration>,
     pub(crate) is_guest: bool,
 }
@@ -109,9 +110,12 @@ pub(crate) struct Evicted {
     pub(crate) reason: &'static str,
 }
 
-/// How many that are no members any more can be told why.
+/// Number of former members whose removal reason is remembered.
 const GONE_MAX: usize = 1024;
 
+// Eviction reasons. These texts are part of the protocol between nodes: the coordinator sends them, and `reason`
+// compares
+// them as strings. Do not reword them, or nodes of different releases will not recognize each other's reasons.
 const STALLED: &str = "it had not polled for longer than max.poll.interval.ms";
 const HELD_ON: &str = "it had not given up its revoked partitions within the rebalance timeout";
 const REPLACED: &str = "another consumer took its static name";
@@ -119,17 +123,17 @@ const REFUSED: &str = "its atomic batch was refused, as for a partition that it 
 const NOT_RESUMED: &str = "it did not return in time after a restart or a change of coordinator";
 const LEFT: &str = "it left";
 const UNKNOWN: &str = "it is not known here";
-/// Why a member is none any more whose group another host coordinates by now.
+/// Eviction reason for the members of a group whose coordinator has moved.
 pub(crate) const MOVED: &str = "another node of the cluster coordinates the group now";
 
-/// The same words as this coordinator has, for those that another host's has used.
+/// Maps an eviction reason received from another node to the equal constant, or to `UNKNOWN` if it is not recognized.
 pub(crate) fn reason(words: &str) -> &'static str {
     let known = [STALLED, HELD_ON, REPLACED, REFUSED, LEFT, MOVED];
     known.into_iter().find(|known| *known == words).unwrap_or(UNKNOWN)
 }
 
 impl Coordinator {
-    /// A group without members.
+    /// Creates a group without members.
     pub(crate) fn new(group: &str) -> Self {
         Self {
             group: group.into(),
@@ -147,7 +151,7 @@ impl Coordinator {
         }
     }
 
-    /// Has the generations count on from here: the group had others elsewhere, perhaps.
+    /// Sets the starting generation, so that numbering continues above that of an earlier coordinator.
     pub(crate) fn begin_at(&mut self, generation: u32) {
         self.generation = generation;
     }
@@ -175,10 +179,11 @@ impl Coordinator {
         self.share_out(now);
     }
 
-    /// Ends the lease of a restored member. Returns everything that it owns and that it was told to release.
+    /// Ends the lease of a restored member. Returns all partitions that it owns, and those whose revocation it was
+    /// notified of.
     ///
     /// # Errors
-    /// [`Error::Evicted`] if the lease has run out.
+    /// [`Error::Evicted`] if the lease has expired.
     pub(crate) fn resume(&mut self, now: Duration, id: MemberId) -> Result<Heartbeat> {
         let member = self.here(id)?;
         (member.lease_ends, member.presence) = (None, Presence::Here { last_poll: now });
@@ -187,7 +192,7 @@ impl Coordinator {
         Ok(Heartbeat { generation, assigned: Vec::from_iter(owned), revoke: Vec::from_iter(revoking) })
     }
 
-    /// Returns the members, present or away.
+    /// Returns all members, including static members that have left.
     pub(crate) fn all_members(&self) -> impl Iterator<Item = (MemberId, &Member)> {
         self.members.iter().map(|(id, member)| (*id, member))
     }
@@ -197,20 +202,22 @@ impl Coordinator {
         self.version + self.member_changes
     }
 
-    /// Evicts everybody: the group goes on elsewhere.
+    /// Evicts all members because the coordinator has moved.
     pub(crate) fn end(&mut self) {
         while let Some(id) = self.members.keys().next().copied() {
             self.remove(id, MOVED);
         }
     }
 
-    /// Makes the caller a member, from its first [`poll`](Self::poll) on with partitions. Under a static name that a
-    /// member has, it takes that one's place and share; the other is evicted, whether it is still there or not.
-    /// `topics` are those of this moment: older ones than were told before would take partitions away again.
+    /// Adds a member, which receives its partitions when it [`poll`](Self::poll)s. If another member has the same
+    /// static name, the new member takes over its target assignment, and the old one is evicted even if it is still
+    /// active.
+    ///
+    /// `topics` must be current. Outdated metadata would revoke partitions that were assigned since.
     ///
     /// # Errors
-    /// [`Error::InconsistentGroup`] if the members have another assignor, [`Error::InvalidName`] for the static name,
-    /// [`Error::InvalidConfig`] for a timeout of nothing. Nothing has changed then.
+    /// [`Error::InconsistentGroup`] if the members use another assignor, [`Error::InvalidName`] for an invalid static
+    /// name, or [`Error::InvalidConfig`] for a timeout below 1 ms. The group is unchanged in those cases.
     pub(crate) fn join(&mut self, now: Duration, spec: JoinSpec, topics: &Topics) -> Result<MemberId> {
         spec.check()?;
         let predecessor = spec.instance.as_deref().and_then(|name| self.names.get(name)).copied();
@@ -219,7 +226,8 @@ impl Coordinator {
         }
         let target = match predecessor {
             Some(id) => {
-                // Its partitions are another's now: that is a new generation, though nobody else's share changes.
+                // The partitions change owner, so this is a new generation even though no other member's target
+                // changes.
                 self.next_generation();
                 self.remove(id, REPLACED).target
             }
@@ -236,11 +244,11 @@ impl Coordinator {
         Ok(id)
     }
 
-    /// As [`join`](Self::join), for a member that was evicted: it does not take its static name from whoever has that
-    /// by now, or the two would evict each other for ever.
+    /// Works like [`join`](Self::join) for a member that was evicted, but does not take its static name back from an
+    /// active member. Otherwise the two would evict each other forever.
     ///
     /// # Errors
-    /// [`Error::Evicted`] if somebody is there under its name, and as [`join`](Self::join).
+    /// [`Error::Evicted`] if an active member has the static name, and the errors of [`join`](Self::join).
     pub(crate) fn rejoin(&mut self, now: Duration, spec: JoinSpec, topics: &Topics) -> Result<MemberId> {
         let holder = spec.instance.as_ref().and_then(|name| self.names.get(name));
         if holder.is_some_and(|holder| self.is_here(*holder)) {
@@ -249,11 +257,11 @@ impl Coordinator {
         self.join(now, spec, topics)
     }
 
-    /// A sign of life; tells what has changed for the member, and counts what it grants as the member's from now on.
-    /// Cheap where nothing has changed. Not looked at is who else is late: that is [`tick`](Self::tick)'s.
+    /// Records a heartbeat and returns the member's assignment changes. The member owns the returned partitions from
+    /// now on. The call is cheap if nothing has changed. It evicts no member; [`tick`](Self::tick) does that.
     ///
     /// # Errors
-    /// [`Error::Evicted`] if it is no member any more.
+    /// [`Error::Evicted`] if the member is no longer in the group.
     pub(crate) fn poll(&mut self, now: Duration, id: MemberId) -> Result<Heartbeat> {
         let version = self.version;
         let member = self.here(id)?;
@@ -269,23 +277,23 @@ impl Coordinator {
         Ok(Heartbeat { generation, assigned, revoke })
     }
 
-    /// A sign of life and nothing else, of a member that waits.
+    /// Resets the poll timeout of a member that is waiting for records, without changing its assignment.
     pub(crate) fn touch(&mut self, now: Duration, id: MemberId) {
         if let Ok(member) = self.here(id) {
             member.presence = Presence::Here { last_poll: now };
         }
     }
 
-    /// Whether [`tick`](Self::tick) may have something to do.
+    /// Returns whether a member may have timed out, so that [`tick`](Self::tick) should run.
     pub(crate) fn is_due(&self, now: Duration) -> bool {
         now >= self.tick_at
     }
 
-    /// The member has given up what was revoked: others may have it. What was not revoked, or is not the member's,
-    /// is passed over.
+    /// Releases a member's revoked partitions, so that they can be granted again. Partitions that are not revoked, or
+    /// that the member does not own, are ignored.
     ///
     /// # Errors
-    /// [`Error::Evicted`] if it is no member any more: what it had was free from then on.
+    /// [`Error::Evicted`] if the member is no longer in the group. Its partitions were freed when it was removed.
     pub(crate) fn release(&mut self, id: MemberId, partitions: &[TopicIdPartition]) -> Result<()> {
         let member = self.here(id)?;
         let released: Vec<_> = partitions.iter().copied().filter(|partition| member.release(*partition)).collect();
@@ -293,10 +301,10 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Changes what the member subscribes to.
+    /// Replaces a member's subscription, and rebalances if it changed.
     ///
     /// # Errors
-    /// [`Error::Evicted`] if it is no member any more.
+    /// [`Error::Evicted`] if the member is no longer in the group.
     pub(crate) fn subscribe(&mut self, now: Duration, id: MemberId, topics: BTreeSet<TopicId>) -> Result<()> {
         let member = self.here(id)?;
         if member.spec.topics != topics {
@@ -306,10 +314,10 @@ impl Coordinator {
         Ok(())
     }
 
-    /// The same for a guest, which may also have changed its mind about the assignor.
+    /// Replaces a Kafka client's subscription and preferred assignor, and rebalances if either changed.
     ///
     /// # Errors
-    /// [`Error::Evicted`] if it is no member any more.
+    /// [`Error::Evicted`] if the member is no longer in the group.
     pub(crate) fn wish(
         &mut self,
         now: Duration,
@@ -318,7 +326,7 @@ impl Coordinator {
         assignor: Assignor,
     ) -> Result<()> {
         let member = self.here(id)?;
-        debug_assert!(member.spec.is_guest, "{id} has agreed with others on an assignor");
+        debug_assert!(member.spec.is_guest, "{id} is a native member and cannot change its assignor");
         let is_other = member.spec.assignor != assignor;
         member.spec.assignor = assignor;
         self.subscribe(now, id, topics)?;
@@ -328,7 +336,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Topics or partitions came or went. What has gone is revoked like anything else.
+    /// Updates the topic metadata and rebalances if it changed. Partitions of deleted topics are revoked in the usual
+    /// way.
     pub(crate) fn topics_changed(&mut self, now: Duration, topics: &Topics) {
         if self.topics != *topics {
             self.topics.clone_from(topics);
@@ -336,8 +345,9 @@ impl Coordinator {
         }
     }
 
-    /// The member leaves, and owns nothing from now on. A static one's share is kept for its session timeout, so that
-    /// it finds it again when it comes back; anybody else's goes to the others. Who is no member leaves nothing.
+    /// Handles a member leaving, which frees its partitions. A static member's target is kept for its session timeout,
+    /// so that it gets the same partitions if it returns. A dynamic member's partitions are reassigned at once. An
+    /// unknown ID is ignored.
     pub(crate) fn leave(&mut self, now: Duration, id: MemberId) {
         let Ok(member) = self.here(id) else { return };
         if member.spec.instance.is_none() {
@@ -350,7 +360,8 @@ impl Coordinator {
         self.tick_at = self.tick_at.min(until);
     }
 
-    /// The member leaves for good, static or not, here or away.
+    /// Removes a member permanently and rebalances. This also applies to static members, including those that have
+    /// left.
     pub(crate) fn dismiss(&mut self, now: Duration, id: MemberId) {
         if self.members.contains_key(&id) {
             self.remove(id, LEFT);
@@ -358,7 +369,7 @@ impl Coordinator {
         }
     }
 
-    /// Evicts a member whose atomic batch was refused, unless it is gone already. What it is to be told.
+    /// Evicts a member whose atomic batch was rejected, unless it is already gone. Returns the error for that member.
     pub(crate) fn refuse(&mut self, now: Duration, id: MemberId) -> Error {
         if self.is_here(id) {
             self.remove(id, REFUSED);
@@ -367,8 +378,9 @@ impl Coordinator {
         self.evicted(id)
     }
 
-    /// Evicts who has not polled or not released for too long, and ends the keeping of places; returns the evicted.
-    /// Who polls late, but before this, stays. Cheap while nobody is late.
+    /// Evicts and returns the members that missed a poll, release or lease deadline. Also removes static members that
+    /// did not return in time, without reporting them. A member that polls after its deadline but before this call
+    /// stays. The call is cheap if no deadline has passed.
     pub(crate) fn tick(&mut self, now: Duration) -> Vec<Evicted> {
         if now < self.tick_at {
             return Vec::new();
@@ -399,44 +411,47 @@ impl Coordinator {
         evicted
     }
 
-    /// When [`tick`](Self::tick) has something to do, if nobody does anything before. O(members).
+    /// Returns the earliest deadline of any member, at which [`tick`](Self::tick) should run. Takes O(members).
     pub(crate) fn next_deadline(&self) -> Option<Duration> {
         self.members.values().map(|member| member.deadline().0).min()
     }
 
-    /// Whether that is a member, and not away.
+    /// Returns whether `id` is an active member. A static member that has left is not.
     pub(crate) fn is_here(&self, id: MemberId) -> bool {
         self.members.get(&id).is_some_and(Member::is_here)
     }
 
-    /// Whether the member has yet to get something that a consumer which is no guest is about to give up.
+    /// Returns whether the member lacks part of its target assignment while a native consumer still has partitions to
+    /// release.
     pub(crate) fn waits_for_hosts(&self, id: MemberId) -> bool {
         let lacks_some = |member: &Member| member.target.iter().any(|partition| !member.owned.contains(partition));
         self.members.get(&id).is_some_and(lacks_some)
             && self.members.values().any(|member| !member.spec.is_guest && member.is_revoking())
     }
 
-    /// Whether a guest may commit for a partition, which it may have chosen by itself: as long as no consumer of this
-    /// process has it. What guests may do to each other is settled before, by their generations.
+    /// Returns whether a Kafka client may commit for `partition`, which it may have assigned to itself. It may unless a
+    /// native consumer owns the partition. Conflicts between Kafka clients are caught earlier, by the generation check.
     ///
     /// # Errors
-    /// [`Error::Evicted`] if it is no member any more.
+    /// [`Error::Evicted`] if the member is no longer in the group.
     pub(crate) fn is_free_for_guests(&self, id: MemberId, partition: TopicIdPartition) -> Result<bool> {
         self.members.get(&id).filter(|member| member.is_here()).ok_or_else(|| self.evicted(id))?;
         Ok(self.owners.get(&partition).is_none_or(|owner| self.members[owner].spec.is_guest))
     }
 
-    /// Whose a partition is, and in which generation.
+    /// Returns a partition's owner and that member's generation.
     #[cfg(test)]
     pub(crate) fn owner_of(&self, partition: TopicIdPartition) -> Option<(MemberId, u32)> {
         let owner = self.owners.get(&partition)?;
         Some((*owner, self.members[owner].generation))
     }
 
-    /// Whether the member may commit for a partition: as long as it owns it, revoked or not.
+    /// Checks that the member owns `partition` and may therefore commit for it. A revoked partition counts until it is
+    /// released.
     ///
     /// # Errors
-    /// [`Error::Evicted`] if it is no member any more, [`Error::Revoked`] if the partition is not its own.
+    /// [`Error::Evicted`] if the member is no longer in the group, or [`Error::Revoked`] if it does not own the
+    /// partition.
     pub(crate) fn may_commit(&self, id: MemberId, partition: TopicIdPartition) -> Result<()> {
         self.members.get(&id).filter(|member| member.is_here()).ok_or_else(|| self.evicted(id))?;
         if self.owners.get(&partition) == Some(&id) {
@@ -445,22 +460,23 @@ impl Coordinator {
         Err(Error::Revoked { group: self.group.clone(), partition: self.topics.name_of(partition) })
     }
 
-    /// Rises whenever somebody may have something new to hear: who waits can be woken then.
+    /// Returns a counter that increases whenever a member's next poll may return something new. Callers use it to wake
+    /// waiting members.
     pub(crate) fn version(&self) -> u64 {
         self.version
     }
 
-    /// Rises whenever the partitions were shared out anew.
+    /// Returns the generation, which increases with every new target assignment.
     pub(crate) fn generation(&self) -> u32 {
         self.generation
     }
 
-    /// How many members are here.
+    /// Returns the number of active members.
     pub(crate) fn members(&self) -> usize {
         self.members.values().filter(|member| member.is_here()).count()
     }
 
-    /// How far the group is. O(members).
+    /// Returns the group's rebalance state. Takes O(members).
     pub(crate) fn state(&self) -> GroupState {
         if self.members.is_empty() {
             GroupState::Empty
@@ -471,7 +487,7 @@ impl Coordinator {
         }
     }
 
-    /// The group as it is listed.
+    /// Returns the group's state and members, for admin requests.
     pub(crate) fn describe(&self) -> GroupDescription {
         let describe = |(id, member): (&MemberId, &Member)| MemberDescription {
             id: *id,
@@ -494,7 +510,8 @@ impl Coordinator {
         }
     }
 
-    /// That of its members, who agree, but for guests.
+    /// Returns the assignor of the native members, which all use the same one. If there are only Kafka clients, returns
+    /// the oldest one's.
     fn assignor(&self) -> Option<Assignor> {
         let decides = self.members.values().find(|member| !member.spec.is_guest);
         decides.or_else(|| self.members.values().next()).map(|member| member.spec.assignor)
@@ -508,7 +525,7 @@ impl Coordinator {
             Some(theirs) => Err(Error::InconsistentGroup {
                 group: self.group.clone(),
                 reason: format!(
-                    "its members share out partitions by `{theirs}`, the consumer asks for `{asked}`; \
+                    "its members assign partitions by `{theirs}`, but the consumer asks for `{asked}`; \
                      join with `{theirs}`, or close the members first"
                 ),
             }),
@@ -516,25 +533,27 @@ impl Coordinator {
     }
 
     fn here(&mut self, id: MemberId) -> Result<&mut Member> {
-        // Looked up twice, since a borrow that is returned cannot end before the error is made.
+        // The member is looked up twice, because the borrow checker would keep a returned mutable borrow alive on the
+        // error path.
         if !self.members.get(&id).is_some_and(Member::is_here) {
             return Err(self.evicted(id));
         }
-        Ok(self.members.get_mut(&id).expect("it was just seen"))
+        Ok(self.members.get_mut(&id).expect("the member was just looked up"))
     }
 
     fn evicted(&self, id: MemberId) -> Error {
         let otherwise = if self.members.contains_key(&id) { LEFT } else { UNKNOWN };
         let reason = self.gone.get(&id).copied().unwrap_or(otherwise);
-        // Who came back under a name that was taken from it would take it back, and so on.
+        // A replaced static member must not rejoin, or the two holders of the name would evict each other forever.
         Error::Evicted { group: self.group.clone(), reason, may_rejoin: reason != REPLACED }
     }
 
-    /// Makes the generation the member's own, if nothing holds it back, and what is free of its share its property.
+    /// Advances the member to the current generation and grants it the unowned partitions of its target. Does nothing
+    /// while the member has partitions to release. With an eager assignor, grants nothing while any member has.
     fn grant(&mut self, id: MemberId) -> Vec<TopicIdPartition> {
         let is_barred =
             self.assignor().is_some_and(Assignor::is_eager) && self.members.values().any(Member::is_revoking);
-        let member = self.members.get_mut(&id).expect("the caller has seen it");
+        let member = self.members.get_mut(&id).expect("the caller checked that the member exists");
         if seeded_bug!("group_generation_too_early") {
             member.generation = self.generation;
         }
@@ -555,18 +574,18 @@ impl Coordinator {
         granted
     }
 
-    /// Has nobody own partitions.
+    /// Marks partitions as having no owner.
     fn free(&mut self, partitions: impl IntoIterator<Item = TopicIdPartition>) {
         for partition in partitions {
             let owner = self.owners.remove(&partition);
-            debug_assert!(owner.is_some(), "{partition:?} of group {} is given up, and had no owner", self.group);
+            debug_assert!(owner.is_some(), "{partition:?} of group {} was freed but had no owner", self.group);
         }
         self.version += 1;
     }
 
-    /// Takes a member out, with all it owned. Its share is still to be given to somebody.
+    /// Removes a member and frees its partitions. The caller must reassign its target.
     fn remove(&mut self, id: MemberId, reason: &'static str) -> Member {
-        let mut member = self.members.remove(&id).expect("the caller has seen it");
+        let mut member = self.members.remove(&id).expect("the caller checked that the member exists");
         self.free(std::mem::take(&mut member.owned));
         if let Some(name) = &member.spec.instance {
             self.names.remove(name);
@@ -583,7 +602,8 @@ impl Coordinator {
         self.version += 1;
     }
 
-    /// Shares the partitions out anew. If anybody's share is another than before, that is a new generation.
+    /// Recomputes the target assignment. If any member's target changes, starts a new generation and revokes
+    /// partitions.
     fn share_out(&mut self, now: Duration) {
         self.version += 1;
         if let Some(assignor) = self.assignor() {
@@ -599,7 +619,8 @@ impl Coordinator {
         self.tick_at = self.next_deadline().unwrap_or(Duration::MAX);
     }
 
-    /// What each member has, as long as it does not know that it has to give it up; and what else is meant for it.
+    /// Builds the assignor's input. An owned partition counts as held until its owner is notified of a revocation.
+    /// Target partitions that no member holds count as pending.
     fn claims(&self) -> Vec<Claim<'_>> {
         let stays = |partition| {
             let owner = self.owners.get(partition)?;
@@ -616,6 +637,5 @@ impl Coordinator {
     }
 }
 
-// By its path: a bench takes this file into a crate of its own.
 #[cfg(test)]
 mod tests;

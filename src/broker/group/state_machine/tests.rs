@@ -1,4 +1,4 @@
-//! The rules one by one; that they hold together, whatever comes in whatever order, is `model_tests`' affair.
+//! Tests of the state machine's individual rules. The model tests in `group/tests.rs` check random combinations.
 
 use super::*;
 use crate::broker::group::topic_metadata::TopicShape;
@@ -7,7 +7,7 @@ use crate::common::types::TopicName;
 const ORDERS: TopicId = TopicId(1);
 const BILLS: TopicId = TopicId(2);
 
-/// A group at a time, with topic `orders` of four partitions.
+/// Test fixture: a group, the current time, and a topic `orders` with four partitions.
 struct Scene {
     group: Coordinator,
     now: Duration,
@@ -34,14 +34,14 @@ impl Scene {
     }
 
     fn join(&mut self) -> MemberId {
-        self.group.join(self.now, self.spec(None), &self.topics).expect("all agree")
+        self.group.join(self.now, self.spec(None), &self.topics).expect("the assignors match")
     }
 
     fn join_as(&mut self, instance: &str) -> MemberId {
-        self.group.join(self.now, self.spec(Some(instance)), &self.topics).expect("all agree")
+        self.group.join(self.now, self.spec(Some(instance)), &self.topics).expect("the assignors match")
     }
 
-    /// What the member is granted, and what it has to give up, of `orders`.
+    /// Polls and returns the numbers of the assigned and the revoked partitions.
     fn poll(&mut self, id: MemberId) -> (Vec<u32>, Vec<u32>) {
         let Heartbeat { assigned, revoke, .. } = self.group.poll(self.now, id).expect("a live member");
         (numbers(&assigned), numbers(&revoke))
@@ -52,7 +52,7 @@ impl Scene {
         self.group.release(id, &partitions).expect("a live member");
     }
 
-    /// Everybody hears and does what it hears, until nothing is left to do.
+    /// Polls every member and releases its revoked partitions, until the group is stable.
     fn settle(&mut self, members: &[MemberId]) {
         for id in members.repeat(3) {
             let revoked = self.group.poll(self.now, id).expect("a live member").revoke;
@@ -84,11 +84,11 @@ fn numbers(partitions: &[TopicIdPartition]) -> Vec<u32> {
 const NOTHING: (Vec<u32>, Vec<u32>) = (Vec::new(), Vec::new());
 
 #[test]
-fn a_lone_member_gets_all_at_its_first_poll_and_hears_nothing_more() {
+fn single_member_gets_all_partitions_at_first_poll() {
     let mut scene = Scene::new(Assignor::default());
     assert_eq!((scene.group.state(), scene.group.next_deadline()), (GroupState::Empty, None));
     let lone = scene.join();
-    assert_eq!(scene.group.state(), GroupState::Rebalancing, "it has not heard");
+    assert_eq!(scene.group.state(), GroupState::Rebalancing, "the member has not polled yet");
     assert_eq!(scene.poll(lone), (vec![0, 1, 2, 3], vec![]));
     assert_eq!((scene.poll(lone), scene.group.state()), (NOTHING, GroupState::Stable));
     assert_eq!(scene.group.owner_of((ORDERS, 2)), Some((lone, 1)));
@@ -96,7 +96,7 @@ fn a_lone_member_gets_all_at_its_first_poll_and_hears_nothing_more() {
 }
 
 #[test]
-fn a_cooperative_newcomer_gets_what_was_given_up_and_the_rest_is_read_on() {
+fn cooperative_join_moves_only_released_partitions() {
     let mut scene = Scene::new(Assignor::CooperativeSticky);
     let first = scene.join();
     scene.poll(first);
@@ -117,7 +117,7 @@ fn a_cooperative_newcomer_gets_what_was_given_up_and_the_rest_is_read_on() {
 }
 
 #[test]
-fn where_the_assignor_is_eager_nobody_gets_anything_before_all_gave_up_all() {
+fn eager_assignor_grants_nothing_until_all_members_release() {
     for assignor in [Assignor::Range, Assignor::RoundRobin, Assignor::Sticky] {
         let mut scene = Scene::new(assignor);
         let (first, second) = (scene.join(), scene.join());
@@ -127,7 +127,7 @@ fn where_the_assignor_is_eager_nobody_gets_anything_before_all_gave_up_all() {
         let third = scene.join();
         assert_eq!(scene.poll(first), (vec![], had.clone()), "{assignor}");
         scene.release(first, &had);
-        // The second one has not even heard.
+        // The second member has not polled yet.
         assert_eq!((scene.poll(first), scene.poll(third)), (NOTHING, NOTHING), "{assignor}");
         assert_eq!(scene.poll(second), (vec![], others.clone()), "{assignor}");
         scene.release(second, &others[1..]);
@@ -140,7 +140,7 @@ fn where_the_assignor_is_eager_nobody_gets_anything_before_all_gave_up_all() {
 }
 
 #[test]
-fn who_does_not_poll_is_evicted_and_its_late_words_are_refused() {
+fn member_that_stops_polling_is_evicted_and_rejected() {
     let mut scene = Scene::new(Assignor::default());
     let (first, second) = (scene.join(), scene.join());
     scene.settle(&[first, second]);
@@ -160,13 +160,13 @@ fn who_does_not_poll_is_evicted_and_its_late_words_are_refused() {
         assert!(matches!(&refusal, Error::Evicted { group, reason: STALLED, .. } if group == "billing"), "{refusal}");
     }
     scene.group.leave(scene.now, second);
-    assert_eq!(scene.owned(first), [0, 1, 2, 3], "a ghost leaves nothing");
+    assert_eq!(scene.owned(first), [0, 1, 2, 3], "an evicted member's leave has no effect");
     let anew = scene.join();
     assert!(anew > second, "an id is never given twice");
 }
 
 #[test]
-fn who_polls_late_but_before_anybody_noticed_stays() {
+fn late_poll_before_tick_avoids_eviction() {
     let mut scene = Scene::new(Assignor::default());
     let lone = scene.join();
     scene.poll(lone);
@@ -176,7 +176,7 @@ fn who_polls_late_but_before_anybody_noticed_stays() {
 }
 
 #[test]
-fn who_does_not_release_in_time_is_evicted_though_it_polls() {
+fn polling_member_is_evicted_after_rebalance_timeout() {
     for assignor in [Assignor::Range, Assignor::CooperativeSticky] {
         let mut scene = Scene::new(assignor);
         let first = scene.join();
@@ -193,7 +193,7 @@ fn who_does_not_release_in_time_is_evicted_though_it_polls() {
 }
 
 #[test]
-fn the_time_for_a_release_begins_anew_with_each_revocation() {
+fn rebalance_timeout_restarts_with_each_revocation() {
     let mut scene = Scene::new(Assignor::CooperativeSticky);
     let first = scene.join();
     scene.poll(first);
@@ -210,7 +210,7 @@ fn the_time_for_a_release_begins_anew_with_each_revocation() {
 }
 
 #[test]
-fn a_dynamic_member_that_leaves_gives_up_all_at_once() {
+fn leaving_dynamic_member_frees_partitions_at_once() {
     let mut scene = Scene::new(Assignor::default());
     let (first, second) = (scene.join(), scene.join());
     scene.settle(&[first, second]);
@@ -223,7 +223,7 @@ fn a_dynamic_member_that_leaves_gives_up_all_at_once() {
 }
 
 #[test]
-fn a_static_member_finds_its_share_again_within_its_session_timeout() {
+fn static_member_regains_assignment_within_session_timeout() {
     for assignor in [Assignor::CooperativeSticky, Assignor::Range] {
         let mut scene = Scene::new(assignor);
         let (first, second) = (scene.join_as("a"), scene.join_as("b"));
@@ -242,14 +242,14 @@ fn a_static_member_finds_its_share_again_within_its_session_timeout() {
         scene.group.leave(scene.now, again);
         assert_eq!(scene.pass(4), []);
         scene.poll(second);
-        assert_eq!(scene.pass(1), [], "who has left is not evicted");
+        assert_eq!(scene.pass(1), [], "a member that left is not reported as evicted");
         scene.settle(&[second]);
         assert_eq!(scene.owned(second).len(), 4, "{assignor}");
     }
 }
 
 #[test]
-fn a_static_member_that_is_dismissed_keeps_nothing() {
+fn dismissed_static_member_loses_its_assignment() {
     let mut scene = Scene::new(Assignor::default());
     let (first, second) = (scene.join_as("a"), scene.join_as("b"));
     scene.settle(&[first, second]);
@@ -260,7 +260,7 @@ fn a_static_member_that_is_dismissed_keeps_nothing() {
 }
 
 #[test]
-fn a_new_holder_of_a_static_name_takes_the_place_of_the_live_one_in_a_new_generation() {
+fn duplicate_static_name_replaces_member_in_new_generation() {
     for assignor in [Assignor::CooperativeSticky, Assignor::Sticky, Assignor::Range] {
         let mut scene = Scene::new(assignor);
         let (old, other) = (scene.join_as("a"), scene.join());
@@ -269,7 +269,7 @@ fn a_new_holder_of_a_static_name_takes_the_place_of_the_live_one_in_a_new_genera
         let new = scene.join_as("a");
         let refusal = scene.group.may_commit(old, (ORDERS, had[0])).expect_err("replaced");
         assert!(refusal.to_string().contains("another consumer took its static name"), "{refusal}");
-        assert_eq!(scene.poll(other), NOTHING, "{assignor}: it is not its affair");
+        assert_eq!(scene.poll(other), NOTHING, "{assignor}: the other member is unaffected");
         assert_eq!(scene.poll(new), (had.clone(), vec![]), "{assignor}");
         assert_eq!(scene.group.owner_of((ORDERS, had[0])), Some((new, generation + 1)));
         assert_eq!(scene.group.state(), GroupState::Stable);
@@ -277,7 +277,7 @@ fn a_new_holder_of_a_static_name_takes_the_place_of_the_live_one_in_a_new_genera
 }
 
 #[test]
-fn who_came_and_went_before_anybody_heard_has_disturbed_nobody() {
+fn join_and_leave_between_polls_revokes_nothing() {
     let mut scene = Scene::new(Assignor::CooperativeSticky);
     let first = scene.join();
     scene.poll(first);
@@ -288,7 +288,7 @@ fn who_came_and_went_before_anybody_heard_has_disturbed_nobody() {
 }
 
 #[test]
-fn what_was_asked_back_comes_back_only_by_way_of_its_release() {
+fn notified_revocation_must_be_released_before_reassignment() {
     let mut scene = Scene::new(Assignor::CooperativeSticky);
     let first = scene.join();
     scene.poll(first);
@@ -301,7 +301,7 @@ fn what_was_asked_back_comes_back_only_by_way_of_its_release() {
 }
 
 #[test]
-fn partitions_come_and_go_with_their_topics() {
+fn assignment_follows_topic_and_partition_changes() {
     let mut scene = Scene::new(Assignor::CooperativeSticky);
     let lone = scene.join();
     scene.poll(lone);
@@ -314,7 +314,7 @@ fn partitions_come_and_go_with_their_topics() {
     scene.group.topics_changed(scene.now, &more);
     assert_eq!(scene.poll(lone), (vec![], vec![2, 3, 4]));
     scene.release(lone, &[2, 3, 4]);
-    scene.group.topics_changed(scene.now, &topics(&[(BILLS, "orders", 1)])); // another one under that name
+    scene.group.topics_changed(scene.now, &topics(&[(BILLS, "orders", 1)])); // a different topic with the same name
     assert_eq!(scene.poll(lone), (vec![], vec![0, 1]));
     scene.group.may_commit(lone, (ORDERS, 1)).expect("it is the member's until its release");
     scene.release(lone, &[0, 1]);
@@ -323,7 +323,7 @@ fn partitions_come_and_go_with_their_topics() {
 }
 
 #[test]
-fn a_change_of_subscription_moves_what_it_must() {
+fn subscription_change_reassigns_affected_partitions() {
     let mut scene = Scene::new(Assignor::CooperativeSticky);
     scene.topics = topics(&[(ORDERS, "orders", 4), (BILLS, "bills", 1)]);
     let (first, second) = (scene.join(), scene.join());
@@ -336,7 +336,7 @@ fn a_change_of_subscription_moves_what_it_must() {
 }
 
 #[test]
-fn joining_is_refused_with_another_assignor_and_nothing_changes() {
+fn invalid_join_is_rejected_and_changes_nothing() {
     let mut scene = Scene::new(Assignor::Range);
     let first = scene.join_as("a");
     scene.poll(first);
@@ -356,29 +356,29 @@ fn joining_is_refused_with_another_assignor_and_nothing_changes() {
     assert!(refused(&mut scene, spec).contains("static name"));
     assert_eq!((scene.poll(first), scene.group.members()), (NOTHING, 1));
 
-    // Who takes the only place takes it with its own idea.
+    // A member that replaces the only member may use a different assignor.
     let spec = JoinSpec { assignor: Assignor::Sticky, ..scene.spec(Some("a")) };
-    let second = scene.group.join(scene.now, spec, &scene.topics).expect("nobody else is there");
+    let second = scene.group.join(scene.now, spec, &scene.topics).expect("there is no other member");
     assert_eq!(scene.poll(second).0.len(), 4);
     assert_eq!(scene.group.describe().assignor, Some(Assignor::Sticky));
 }
 
 #[test]
-fn a_guest_takes_the_others_assignor_and_stands_in_nobody_s_way() {
+fn kafka_client_adopts_assignor_of_native_members() {
     let mut scene = Scene::new(Assignor::CooperativeSticky);
     let guest = JoinSpec { assignor: Assignor::Range, is_guest: true, ..scene.spec(None) };
-    let first = scene.group.join(scene.now, guest.clone(), &scene.topics).expect("nobody else is there");
+    let first = scene.group.join(scene.now, guest.clone(), &scene.topics).expect("there is no other member");
     scene.poll(first);
     assert_eq!(scene.group.describe().assignor, Some(Assignor::Range));
     let host = scene.join();
     assert_eq!(scene.group.describe().assignor, Some(Assignor::CooperativeSticky));
-    assert!(!scene.group.waits_for_hosts(host), "it waits for a guest");
-    let guest = scene.group.join(scene.now, guest, &scene.topics).expect("a guest asks for nothing");
+    assert!(!scene.group.waits_for_hosts(host), "it waits only for a Kafka client");
+    let guest = scene.group.join(scene.now, guest, &scene.topics).expect("a Kafka client accepts any assignor");
     scene.settle(&[first, host, guest]);
     assert_eq!([first, host, guest].map(|id| scene.owned(id).len()).iter().sum::<usize>(), 4);
 
     let spec = JoinSpec { assignor: Assignor::Sticky, ..scene.spec(None) };
-    assert!(scene.group.join(scene.now, spec, &scene.topics).is_err(), "the host has another");
+    assert!(scene.group.join(scene.now, spec, &scene.topics).is_err(), "the native member uses another assignor");
     scene.group.leave(scene.now, first);
     scene.group.leave(scene.now, guest);
     scene.settle(&[host]);
@@ -391,7 +391,7 @@ fn a_guest_takes_the_others_assignor_and_stands_in_nobody_s_way() {
 }
 
 #[test]
-fn more_members_than_partitions_leaves_some_with_nothing_and_content() {
+fn group_with_more_members_than_partitions_is_stable() {
     let mut scene = Scene::new(Assignor::CooperativeSticky);
     let members: Vec<_> = (0..6).map(|_| scene.join()).collect();
     scene.settle(&members);
@@ -399,12 +399,12 @@ fn more_members_than_partitions_leaves_some_with_nothing_and_content() {
     let idle: Vec<_> = members.iter().copied().filter(|id| scene.owned(*id).is_empty()).collect();
     assert_eq!(idle.len(), 2);
     scene.group.leave(scene.now, idle[0]);
-    assert_eq!(scene.group.describe().generation, generation, "nobody's share has changed");
+    assert_eq!(scene.group.describe().generation, generation, "no assignment changed");
     assert_eq!(scene.group.state(), GroupState::Stable);
 }
 
 #[test]
-fn timeouts_without_an_end_never_end() {
+fn maximum_timeouts_never_expire() {
     let mut scene = Scene::new(Assignor::Range);
     let max = Duration::MAX;
     let spec = JoinSpec { poll_timeout: max, session_timeout: max, rebalance_timeout: max, ..scene.spec(Some("a")) };
@@ -414,11 +414,11 @@ fn timeouts_without_an_end_never_end() {
     assert_eq!(scene.pass(9), []);
     scene.group.leave(scene.now, patient);
     scene.pass(1_000_000);
-    assert_eq!(scene.group.describe().members.len(), 1, "the patient one's place is kept");
+    assert_eq!(scene.group.describe().members.len(), 1, "the static member is kept");
 }
 
 #[test]
-fn ids_that_nobody_remembers_are_refused_all_the_same() {
+fn forgotten_and_unknown_member_ids_are_rejected() {
     let mut scene = Scene::new(Assignor::default());
     let first = scene.join();
     for _ in 0..=GONE_MAX {
@@ -428,13 +428,13 @@ fn ids_that_nobody_remembers_are_refused_all_the_same() {
     scene.group.leave(scene.now, first);
     assert_eq!(scene.group.gone.len(), GONE_MAX);
     for id in [MemberId(2), MemberId(9_999)] {
-        let refusal = scene.group.poll(scene.now, id).expect_err("nobody");
+        let refusal = scene.group.poll(scene.now, id).expect_err("the ID is unknown");
         assert!(matches!(refusal, Error::Evicted { reason: UNKNOWN, .. }), "{refusal}");
     }
 }
 
 #[test]
-fn an_id_is_read_back_from_its_text_and_from_no_other() {
+fn member_id_parses_only_its_canonical_text() {
     let id = MemberId(0xbeef);
     assert_eq!((id.to_string().as_str(), MemberId::parse(&id.to_string())), ("member-000000000000beef", Some(id)));
     for text in ["", "member-", "member-beef", "member-000000000000BEEF", "member-+00000000000beef", "x"] {

@@ -1,5 +1,5 @@
-//! The membership store: the members of all groups, kept in a [journal](crate::broker::state_store::changelog) so that they survive a restart
-//! and a change of coordinator (F-35).
+//! The membership store: the members of all groups, kept in a [changelog](crate::broker::state_store::changelog) so
+//! that they survive a restart and a change of coordinator (F-35).
 //!
 //! A caller passes in the current state of a group, and the store appends only the difference. An update may need
 //! several records. A reader ignores an update whose last record is missing, so each update is atomic.
@@ -17,10 +17,10 @@ use crate::common::types::Offset;
 use crate::platform::sync::plain::{Mutex, MutexGuard};
 use crate::platform::sync::{AtomicBool, Ordering};
 
-/// The internal topic. Releases that do not know it replicate it and never read it.
+/// Name of the internal topic that stores group members. Older releases replicate it but never read it.
 pub(crate) const MEMBERS_TOPIC: &str = "__group_members";
 const VERSION: u16 = 1; // F-35
-/// The most bytes of an update in one record.
+/// Maximum number of update bytes in one record. Larger updates are split.
 const PART_BYTES: usize = 32 << 10;
 /// The approximate size of a record, its batch header and its frame without key and value.
 const RECORD_OVERHEAD: u64 = 100;
@@ -34,14 +34,14 @@ pub(crate) struct MembershipStore {
     /// Empty until the topic exists. A broker without Kafka clients and without a cluster never creates it.
     journal: OnceLock<Journal>,
     is_closed: AtomicBool,
-    /// Guards the table and the order of appends (J-1). It is taken under a group's locks.
+    /// Guards the table and the order of appends (CHANGELOG-1). It is taken under a group's locks.
     table: Mutex<Table>,
 }
 
 #[derive(Debug, Default)]
 struct Table {
     groups: BTreeMap<String, Entry>,
-    /// The size of the log.
+    /// Approximate size of the changelog, in bytes.
     log_bytes: u64,
     /// The size at which the log is rewritten.
     rewrite_at: u64,
@@ -57,10 +57,10 @@ struct Entry {
 }
 
 impl MembershipStore {
-    /// Loads the stored groups. A cluster's coordinator always opens the topic, to fence its predecessor (J-4).
+    /// Loads the stored groups. A cluster's coordinator always opens the topic, to fence its predecessor (CHANGELOG-4).
     ///
     /// # Errors
-    /// As [`Journal::open`].
+    /// The errors of [`Changelog::open`].
     pub(crate) fn open(registry: &Arc<Registry>) -> Result<Self> {
         let (journal, is_closed, table) = Default::default();
         let store = Self { registry: Arc::clone(registry), journal, is_closed, table };
@@ -73,7 +73,7 @@ impl MembershipStore {
     /// Opens or creates the topic, which must precede the first update. Blocks on the disk the first time.
     ///
     /// # Errors
-    /// As [`Journal::open`].
+    /// The errors of [`Changelog::open`].
     pub(crate) fn open_topic(&self) -> Result<()> {
         if self.journal.get().is_some() {
             return Ok(());
@@ -93,7 +93,7 @@ impl MembershipStore {
         Ok(())
     }
 
-    /// Refuses all further updates, because this node's term as coordinator has ended.
+    /// Rejects all further updates, because this node's term as coordinator has ended.
     pub(crate) fn close(&self) {
         // Release: pairs with the Acquire in `check_open`.
         self.is_closed.store(true, Ordering::Release);
@@ -125,15 +125,17 @@ impl MembershipStore {
         self.table.lock().groups.get(name).map(|entry| read(&entry.group))
     }
 
-    /// Returns the offset to [wait for](Self::until_durable) before a member hears of the group's stored state.
+    /// Returns the changelog offset that must be [durable](Self::until_durable) before the group's state is sent to a
+    /// member.
     pub(crate) fn end_of(&self, name: &str) -> Offset {
         self.table.lock().groups.get(name).map_or(0, |entry| entry.end)
     }
 
-    /// Stores who owns what. A group that has only ever had in-process members of a single broker is not stored.
+    /// Persists a group's partition ownership. A group that has only ever had in-process members of a standalone broker
+    /// is not stored.
     ///
     /// # Errors
-    /// As [`update`](Self::update).
+    /// The errors of [`update`](Self::update).
     pub(crate) fn put_ownership(&self, name: &str, new: Ownership) -> Result<()> {
         if new.members.is_empty() && self.read(name, |_| ()).is_none() {
             return self.check_open();
@@ -144,7 +146,7 @@ impl MembershipStore {
     /// Appends the update that `diff` computes from the stored state, unless it is empty. Does not wait for the disk.
     ///
     /// # Errors
-    /// [`Error::NotCoordinator`], and as [`Journal::append`]. The stored state is unchanged then.
+    /// [`Error::NotCoordinator`], or an error of [`Changelog::append`]. The stored state is unchanged in that case.
     pub(crate) fn update(&self, name: &str, diff: impl FnOnce(&StoredGroup) -> Vec<u8>) -> Result<()> {
         self.check_open()?;
         let mut table = self.table.lock();
@@ -162,7 +164,7 @@ impl MembershipStore {
     /// Deletes a group, if it is stored. Does not wait for the disk.
     ///
     /// # Errors
-    /// As [`update`](Self::update).
+    /// The errors of [`update`](Self::update).
     pub(crate) fn delete(&self, name: &str) -> Result<()> {
         self.check_open()?;
         self.delete_locked(&mut self.table.lock(), name)
@@ -171,7 +173,7 @@ impl MembershipStore {
     /// Deletes the groups that have had no members for `idle`, except for those in `keep`.
     ///
     /// # Errors
-    /// As [`update`](Self::update).
+    /// The errors of [`update`](Self::update).
     pub(crate) fn expire(&self, idle: Duration, keep: &BTreeSet<Arc<str>>) -> Result<()> {
         self.check_open()?;
         let (mut table, now) = (self.table.lock(), self.now());
@@ -184,7 +186,7 @@ impl MembershipStore {
     /// Waits until the log is on the disk, or on a quorum, up to `end`.
     ///
     /// # Errors
-    /// As [`Journal::until_synced`].
+    /// The errors of [`Changelog::until_synced`].
     pub(crate) async fn until_durable(&self, end: Offset) -> Result<()> {
         match self.journal.get() {
             Some(journal) => journal.until_synced(end).await,
@@ -195,7 +197,7 @@ impl MembershipStore {
     /// Blocks until every update so far is durable.
     ///
     /// # Errors
-    /// As [`Journal::sync_to`].
+    /// The errors of [`Changelog::sync_to`].
     pub(crate) fn sync(&self) -> Result<()> {
         self.journal.get().map_or(Ok(()), |journal| journal.sync_to(journal.end()))
     }
@@ -203,7 +205,7 @@ impl MembershipStore {
     /// Rewrites the log if most of it is obsolete. Blocks on the disk.
     ///
     /// # Errors
-    /// As [`Journal::rewrite`].
+    /// The errors of [`Changelog::rewrite`].
     pub(crate) fn rewrite_if_due(&self) -> Result<()> {
         let obsolete = Some(self.table.lock()).filter(|table| table.is_rewrite_due()).map(|table| table.log_bytes);
         let (Some(journal), Some(obsolete)) = (self.journal.get(), obsolete) else { return Ok(()) };
@@ -286,20 +288,20 @@ fn record_size(key: &[u8], value: Option<&[u8]>) -> u64 {
     RECORD_OVERHEAD + (key.len() + value.map_or(0, <[u8]>::len)) as u64
 }
 
-/// The state that the records read so far amount to.
+/// The group state rebuilt so far while the changelog is replayed.
 #[derive(Default)]
 struct Replay {
     groups: BTreeMap<String, StoredGroup>,
     log_bytes: u64,
     /// The parts of the update that is being read.
     update: Vec<u8>,
-    /// The group and the index of the part that continues it.
+    /// The group name and part index that the next record must have to continue the current update.
     expected: Option<(String, u32)>,
 }
 
 impl Replay {
     fn read(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), Strange> {
-        let malformed = Strange::Malformed("it is not an update of a group's members");
+        let malformed = Strange::Malformed("the record is not a group membership update");
         self.log_bytes += record_size(key, value);
         let name = after_version(key, VERSION, malformed)?.rest_text().ok_or(malformed)?;
         let expected = self.expected.take();
