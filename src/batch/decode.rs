@@ -507,7 +507,7 @@ mod tests {
         assert_eq!(malformed(MAGIC_AT, &[1]), "the magic byte is not 2");
         assert_eq!(malformed(BATCH_LENGTH_AT, &48_i32.to_be_bytes()), "its length ends within the header");
         assert_eq!(malformed(BATCH_LENGTH_AT, &(-1_i32).to_be_bytes()), "its length ends within the header");
-        assert_eq!(malformed(BATCH_LENGTH_AT, &i32::MAX.to_be_bytes()), "the bytes end inside a batch");
+        assert_eq!(malformed(BATCH_LENGTH_AT, &i32::MAX.to_be_bytes()), "the batch is truncated");
         assert_eq!(malformed(BASE_OFFSET_AT, &(-1_i64).to_be_bytes()), "its offsets are not within 0 to 2^63");
         assert_eq!(malformed(BASE_OFFSET_AT, &(i64::MAX - 2).to_be_bytes()), "its offsets are not within 0 to 2^63");
         assert_eq!(malformed(ATTRIBUTES_AT, &5_i16.to_be_bytes()), "its compression codec is unknown");

@@ -82,7 +82,7 @@ impl BatchError {
     pub(crate) fn reason(self) -> &'static str {
         match self {
             Self::TooLarge { .. } => "the batch exceeds the format's size limit",
-            Self::Truncated { .. } => "the bytes end inside a batch",
+            Self::Truncated { .. } => "the batch is truncated",
             Self::UnknownMagic(_) => "the magic byte is not 2",
             Self::Malformed(reason) => reason,
             Self::CrcMismatch { .. } => "the CRC-32C does not match the bytes",

@@ -34,7 +34,7 @@ impl TopicName {
     /// topics.
     pub(crate) fn new_for_users(name: &str) -> Result<Self, InvalidName> {
         if is_internal(name) {
-            let reason = "names that begin with `__` are reserved for the broker's internal topics";
+            let reason = "names that begin with `__` are reserved for the broker's own topics";
             return Err(InvalidName { what: "topic name", name: name.chars().take(300).collect(), reason });
         }
         Self::new(name)

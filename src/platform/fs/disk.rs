@@ -611,7 +611,7 @@ mod tests {
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn the_kernel_limits_descriptors_as_the_simulator_does() {
+    fn kernel_limits_descriptors_like_the_simulator() {
         use rustix::process::{Resource, Rlimit, setrlimit};
         // The limit applies to the whole process, so the test runs again in a process of its own.
         const DIR: &str = "HEADWATER_TEST_LIMITED_DIR";
@@ -621,7 +621,8 @@ mod tests {
         }
         let dir = scratch();
         let mut child = std::process::Command::new(std::env::current_exe().expect("this test program"));
-        let output = child.arg("the_kernel_limits_descriptors").env(DIR, dir.path()).output().expect("it starts");
+        let output =
+            child.arg("kernel_limits_descriptors_like_the_simulator").env(DIR, dir.path()).output().expect("it starts");
         let report = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success() && report.contains("1 passed"), "{report}");
     }

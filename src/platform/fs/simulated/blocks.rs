@@ -8,21 +8,22 @@ use crate::platform::fs::File;
 #[cfg(doc)]
 use crate::platform::fs::simulated::Simulated;
 
-/// The size of a block.
+/// The size of a simulated disk block, in bytes.
 pub(super) const BLOCK_BYTES: u64 = 4096;
 
-/// How files use the [capacity](Simulated::set_capacity) of a simulated disk.
+/// The way in which files use the [capacity](Simulated::set_capacity) of a simulated disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum Allocation {
-    /// Files have no holes: each takes its length.
+    /// Files have no holes: each file uses as much space as its length.
     #[default]
     Dense,
-    /// As on ext4. A length takes no space. Blocks of 4 KiB are taken by [`File::allocate`] and by writes into holes,
-    /// and freed by [`File::zero`]. Overwriting needs no space. A write that runs out of space stops part of the way.
+    /// Files are sparse, as on ext4, so extending a file uses no space. [`File::allocate`] and writes into holes
+    /// allocate blocks of 4 KiB, and [`File::zero`] frees them. Overwriting needs no space. A write that runs out of
+    /// space is partial.
     Sparse,
-    /// As on btrfs and ZFS. Files are sparse, and the first write to a block after a sync needs a free block, even if
-    /// the block was allocated.
+    /// Files are sparse and copy-on-write, as on btrfs and ZFS. The first write to a block after an fsync needs a free
+    /// block, even if the block was allocated.
     CopyOnWrite,
 }
 
@@ -46,7 +47,8 @@ impl Blocks {
         (self.allocated.len() + self.copies.len()) as u64 * BLOCK_BYTES
     }
 
-    /// Allocates all blocks of a range, or none if that takes more than `room` bytes. Returns whether it did.
+    /// Allocates all blocks of a range, or none if that would take more than `room` bytes. Returns whether it
+    /// succeeded.
     pub(super) fn allocate(&mut self, range: Range<u64>, room: u64) -> bool {
         let wanted = touched(range);
         let missing = wanted.end - wanted.start - self.allocated.range(wanted.clone()).count() as u64;
@@ -57,7 +59,7 @@ impl Blocks {
         fits
     }
 
-    /// Takes blocks for a write until `room` bytes are used up. Returns the position up to which it may write.
+    /// Reserves blocks for a write, using at most `room` bytes. Returns the position up to which the write may proceed.
     pub(super) fn reserve_write(&mut self, range: Range<u64>, room: u64) -> u64 {
         let writable = if self.is_copy_on_write { &mut self.copies } else { &mut self.allocated };
         let mut free = room / BLOCK_BYTES;
@@ -73,7 +75,7 @@ impl Blocks {
         range.end
     }
 
-    /// Frees the blocks that lie completely within a range.
+    /// Frees the blocks that are completely within a range.
     pub(super) fn free(&mut self, range: Range<u64>) {
         let whole = range.start.div_ceil(BLOCK_BYTES)..range.end / BLOCK_BYTES;
         self.allocated.retain(|block| !whole.contains(block));
@@ -91,7 +93,7 @@ impl Blocks {
         self.allocated.extend(std::mem::take(&mut self.copies));
     }
 
-    /// Returns the blocks of the file after a power loss: those that it had, and those that hold data again.
+    /// Returns the file's blocks after a power loss: the allocated blocks within `len`, plus the blocks in `with_data`.
     pub(super) fn after_crash(&self, len: u64, with_data: impl Iterator<Item = u64>) -> Self {
         let kept = self.allocated.range(..len.div_ceil(BLOCK_BYTES)).copied();
         Self { allocated: kept.chain(with_data).collect(), copies: [].into(), ..*self }

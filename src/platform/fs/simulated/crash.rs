@@ -1,49 +1,49 @@
-//! What a power loss may take back at one moment, and how a seed chooses among it.
+//! The unsynced changes that a power loss may discard, and the seeded choice of which ones survive.
 
 use std::path::PathBuf;
 
 use crate::platform::fs::simulated::inode::{FileId, PAGE_SECTORS};
 use crate::platform::fs::simulated::random::Random;
 
-/// Something that a crash at this moment may keep or take back, apart from all others.
+/// An unsynced change. A crash may keep or lose each such change independently of the others.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Unsynced {
-    /// A file or directory got its name.
+    /// A file or directory was created.
     Added {
-        /// The name.
+        /// The path of the new entry.
         path: PathBuf,
     },
-    /// A file got another name.
+    /// A file was renamed.
     Renamed {
         /// The old name.
         from: PathBuf,
         /// The new name.
         to: PathBuf,
     },
-    /// A file or directory lost its name.
+    /// A file or directory was removed.
     Removed {
-        /// The name it had.
+        /// The path of the removed entry.
         path: PathBuf,
     },
-    /// A file got another length.
+    /// The length of a file changed.
     Length {
         /// The file.
         path: PathBuf,
     },
-    /// 512 bytes of a file changed.
+    /// A 512-byte sector of a file changed.
     Sector {
         /// The file.
         path: PathBuf,
-        /// Where the sector begins, in bytes.
+        /// The byte position at which the sector starts.
         position: u64,
     },
 }
 
-/// One thing that a crash may keep or take back. Names come first, then files in the order of their numbers.
+/// An unsynced change in internal form. Lists of these have the directory changes first, then the files in ID order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Item {
-    /// The next of the tree's pending name changes.
+    /// The next pending directory change of the tree.
     Name,
     Length(FileId),
     Sector(FileId, u32),
@@ -58,26 +58,26 @@ impl Item {
     }
 }
 
-/// How a crash chooses among the dirty sectors of a file.
+/// A strategy for choosing the dirty sectors of a file that survive a crash.
 #[derive(Clone, Copy, Debug)]
 enum Choice {
     None,
     All,
-    /// Each by itself, so many times out of eight.
+    /// Each sector survives independently, with the given probability in eighths.
     Coin(u64),
-    /// As a coin, but whole pages of memory.
+    /// Each page of sectors survives or is lost as a whole, with the given probability in eighths.
     Pages(u64),
-    /// Up to some sector: writing went in order.
+    /// The sectors before a random point survive, as if they had been written in order.
     Early,
-    /// From some sector on: writing went in reverse.
+    /// The sectors after a random point survive, as if they had been written in reverse order.
     Late,
-    /// The first of each run of neighbours, where a batch has its commit word, without what it commits.
+    /// Only the first sector of each contiguous run survives, which keeps a batch's commit word without its data.
     Heads,
-    /// What was to be committed, without the commit word.
+    /// All but the first sector of each contiguous run survive, which keeps a batch's data without its commit word.
     AllButHeads,
 }
 
-/// What of the items outlives a crash.
+/// Returns, for each item, whether it survives a crash with this seed. Seed 0 keeps none, and seed 1 keeps all.
 pub(super) fn survivors(seed: u64, items: &[Item]) -> Vec<bool> {
     if seed < 2 {
         return vec![seed == 1; items.len()];
@@ -100,7 +100,7 @@ pub(super) fn survivors(seed: u64, items: &[Item]) -> Vec<bool> {
     };
     let mut kept = Vec::with_capacity(items.len());
     for of_one in items.chunk_by(|one, next| one.file() == next.file()) {
-        // Where early ends and late begins.
+        // The split point for `Early` and `Late`.
         let border = random.below(of_one.len() as u64 + 1);
         let mut of_page = (u32::MAX, false);
         let mut previous = None;
@@ -131,7 +131,7 @@ pub(super) fn survivors(seed: u64, items: &[Item]) -> Vec<bool> {
             };
         }
     }
-    // One lost, or one spared, against the rule: the rarest of accidents.
+    // In a quarter of the crashes, flip the outcome of one item, to cover cases such as "all but one sector".
     if !kept.is_empty() && random.below(4) == 0 {
         let odd = random.below(kept.len() as u64) as usize;
         kept[odd] = !kept[odd];

@@ -1,4 +1,4 @@
-//! The operations of a simulated machine, and orders to let some of them fail.
+//! The operations of the simulated file system, and the faults that can be injected into them.
 
 use std::io;
 use std::path::Path;
@@ -8,7 +8,8 @@ use crate::platform::fs::simulated::Simulated;
 #[cfg(doc)]
 use crate::platform::fs::{File, Fs};
 
-/// What an operation does. `len`, `free_space` and the like are none: they cannot fail here.
+/// The kind of a file system operation. Queries such as `len` and `free_space` have no kind, and faults never affect
+/// them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[non_exhaustive]
 pub enum OpKind {
@@ -49,7 +50,7 @@ pub enum OpKind {
 }
 
 impl OpKind {
-    /// All of them.
+    /// All operation kinds.
     pub const ALL: [Self; 17] = [
         Self::Create,
         Self::Lock,
@@ -70,7 +71,7 @@ impl OpKind {
         Self::Map,
     ];
 
-    /// Whether it may change what a crash leaves.
+    /// Returns whether the operation can change the state that a crash leaves on disk.
     pub fn is_mutating(self) -> bool {
         !matches!(self, Self::Open | Self::OpenRead | Self::List | Self::ReadAt | Self::Map)
     }
@@ -86,68 +87,70 @@ impl OpKind {
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Operation<'a> {
-    /// Its number among the machine's mutating operations, from 0.
+    /// The zero-based index of this operation among the machine's mutating operations.
     pub number: u64,
-    /// What it does.
+    /// The kind of the operation.
     pub kind: OpKind,
-    /// The file or directory; of a rename, the old name.
+    /// The path of the file or directory. For a rename, this is the old path.
     pub path: &'a Path,
 }
 
-/// An order to fail.
+/// A rule that makes file system operations fail. Inject it with [`Simulated::fail`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fault {
-    /// How the operation fails.
+    /// The error with which the operation fails.
     pub kind: FaultKind,
-    /// How often.
+    /// Whether the fault fires once or repeatedly.
     pub times: Times,
-    /// Which operations can be hit: those of a kind, or (`None`) all mutating ones.
+    /// The kind of operation to fail, or `None` for all mutating operations.
     pub only: Option<OpKind>,
-    /// The first that is hit, counted from 0 among those that can be: with `only`, by
-    /// [`operations_of`](Simulated::operations_of), else by [`operations`](Simulated::operations).
+    /// The zero-based index of the first operation that can fail. It is compared with
+    /// [`operations_of`](Simulated::operations_of) if `only` is set, and with [`operations`](Simulated::operations)
+    /// otherwise.
     pub from: u64,
 }
 
-/// How an operation fails.
+/// The error that an injected fault causes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FaultKind {
-    /// An I/O error. From a sync, it leaves nobody knowing what arrived.
+    /// An I/O error (`EIO`). After an fsync fails this way, it is unknown which data reached the disk.
     Eio,
-    /// No space is left.
+    /// The disk is full (`ENOSPC`).
     Enospc,
-    /// The process has no file descriptor left.
+    /// The process is out of file descriptors (`EMFILE`).
     Emfile,
-    /// A write ends in the middle since no space is left. Hits nothing but [`OpKind::WriteAt`].
+    /// A write stores only a prefix of its bytes and fails with `ENOSPC`. This affects only [`OpKind::WriteAt`].
     ShortWrite,
 }
 
-/// How often an operation fails.
+/// The number of times that an injected fault fires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Times {
-    /// Once; then the fault is gone.
+    /// The fault fires once and is then removed.
     Once,
-    /// Until it is [healed](Simulated::heal).
+    /// The fault fires on every matching operation until [`heal`](Simulated::heal) is called.
     Forever,
 }
 
 impl Fault {
-    /// Hits the next mutating operation.
+    /// Creates a fault that fails the next mutating operation.
     pub fn once(kind: FaultKind) -> Self {
         Self { kind, times: Times::Once, only: None, from: 0 }
     }
 
-    /// Hits all mutating operations.
+    /// Creates a fault that fails every mutating operation.
     pub fn forever(kind: FaultKind) -> Self {
         Self { kind, times: Times::Forever, only: None, from: 0 }
     }
 
-    /// Hits only operations of a kind, reading ones too.
+    /// Restricts the fault to one kind of operation, which may be a read.
     #[must_use]
     pub fn only(self, kind: OpKind) -> Self {
         Self { only: Some(kind), ..self }
     }
 
-    /// Lets the first `passed` of those it could hit pass, counted since the machine began.
+    /// Lets the first `passed` matching operations succeed. They are counted from the machine's creation, not from this
+    /// call.
     #[must_use]
     pub fn after(self, passed: u64) -> Self {
         Self { from: passed, ..self }
@@ -163,7 +166,7 @@ impl Fault {
 }
 
 impl FaultKind {
-    /// What the system would say.
+    /// Returns the error that the operating system would report for this fault.
     pub(super) fn error(self) -> io::Error {
         match self {
             Self::Eio => system_error(5, io::ErrorKind::Other),
@@ -173,7 +176,7 @@ impl FaultKind {
     }
 }
 
-/// An error with the number that it has on every Unix; Windows has other numbers, so there it has only its kind.
+/// Returns an error with the given errno on Unix. Windows uses other codes, so there the error has only its `kind`.
 fn system_error(unix_number: i32, kind: io::ErrorKind) -> io::Error {
     if cfg!(unix) { io::Error::from_raw_os_error(unix_number) } else { kind.into() }
 }

@@ -1,12 +1,12 @@
-//! One file of the simulator, in three versions: *live* is what the program sees, *clean* what the kernel takes for
-//! written, *durable* what is on the medium.
+//! A simulated file, in three versions. *Live* is the content that the application sees. *Clean* is the content that
+//! the kernel believes it has written. *Durable* is the content on the disk.
 //!
-//! A sector is dirty if and only if live and clean differ there, so stores through a map are found without being
-//! watched. A sync that succeeds makes all three the same. A sync that fails makes live and clean the same, and
-//! durable only in places: from then on nobody knows what is missing, as on ext4 and XFS.
+//! A sector is dirty if and only if its live and clean versions differ, so writes through a memory map are detected
+//! without being intercepted. A successful fsync makes all three versions equal. A failed fsync makes clean equal to
+//! live, but updates only some durable sectors. The kernel then no longer knows what is missing, as on ext4 and XFS.
 //!
-//! Clean and durable are pages behind reference counts, copied when one changes. A fork shares them with its
-//! origin, and it has live bytes of its own only once somebody writes to the file or maps it.
+//! The clean and durable versions are reference-counted, copy-on-write pages. A forked machine shares them with its
+//! origin. After a crash, a file gets its own live bytes only when it is first written or mapped.
 
 use std::io;
 use std::ops::Range;
@@ -18,16 +18,16 @@ use crate::platform::fs::simulated::random::Random;
 use crate::platform::fs::{Region, is_zeros};
 use crate::platform::sync::Mutex;
 
-/// The number of a file, kept over renames and crashes.
+/// The inode number of a simulated file. It is stable across renames and crashes.
 pub(super) type FileId = u64;
 
-/// A file without its names.
+/// A simulated file, independent of its directory entry.
 #[derive(Debug)]
 pub(super) struct Inode {
     pub(super) id: FileId,
-    /// Guards the bytes; no other lock is taken while it is held.
+    /// The file's content. No other lock is taken while this mutex is held.
     pub(super) content: Mutex<Content>,
-    /// Held by an open file that came from `Fs::lock`.
+    /// Whether an open file from `Fs::lock` holds this file's lock.
     pub(super) is_locked: AtomicBool,
 }
 
@@ -37,17 +37,17 @@ impl Inode {
     }
 }
 
-/// The bytes of a file.
+/// The live, clean and durable versions of a file's bytes.
 #[derive(Default, Debug)]
 pub(super) struct Content {
     /// The live length in bytes.
     len: u64,
-    /// The live bytes, shared with maps; exactly as many words as the length needs. `None` until somebody writes or
-    /// maps: the live bytes are then the clean ones.
+    /// The live bytes, shared with memory maps, in exactly as many words as the length needs. `None` until the file is
+    /// written or mapped; until then the live bytes equal the clean ones.
     live: Option<Words>,
     clean: Image,
     durable: Image,
-    /// `None` if the file has no holes.
+    /// The file's allocated blocks, or `None` with dense allocation, where files have no holes.
     pub(super) blocks: Option<Blocks>,
 }
 
@@ -63,7 +63,7 @@ impl Content {
         self.blocks.as_ref().map_or(self.len, Blocks::used_bytes)
     }
 
-    /// Returns the parts of a range that lie in partly covered blocks and hold anything but zeros.
+    /// Returns the parts of a range that cover a block only partly and contain nonzero bytes.
     pub(super) fn edges_with_data(&self, range: Range<u64>) -> Vec<Range<u64>> {
         let (start, end) = (range.start.min(self.len), range.end.min(self.len));
         let head_end = start.next_multiple_of(BLOCK_BYTES).min(end);
@@ -87,7 +87,7 @@ impl Content {
         })
     }
 
-    /// Sets the live length, as `File::set_len` says.
+    /// Sets the live length. Fails with `ResourceBusy` if the file is mapped and the length would change.
     pub(super) fn set_len(&mut self, len: u64) -> io::Result<()> {
         if len == self.len {
             return Ok(());
@@ -102,7 +102,7 @@ impl Content {
         for (new, old) in grown.iter().zip(self.live().iter()).take(kept.div_ceil(WORD_BYTES) as usize) {
             new.store(old.load(RELAXED), RELAXED);
         }
-        // The last word that is kept may reach over the end that now moves: behind it there are zeros.
+        // The last retained word may extend past the retained length, so zero its remaining bytes.
         fill_with_zeros(&grown, kept..kept.next_multiple_of(WORD_BYTES).min(words as u64 * WORD_BYTES));
         self.live = Some(Arc::new(grown));
         if let Some(blocks) = &mut self.blocks {
@@ -146,19 +146,19 @@ impl Content {
 
     pub(super) fn map(&mut self, len: usize) -> io::Result<Region> {
         if self.len < len as u64 {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "a map must lie within its file"));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "cannot map beyond the end of the file"));
         }
         Ok(Region::Memory(Arc::clone(self.live()), len))
     }
 
-    /// The whole file.
+    /// Returns a copy of the file's live content.
     pub(super) fn bytes(&self) -> Vec<u8> {
         let mut bytes = vec![0; self.len as usize];
         self.read_at(&mut bytes, 0);
         bytes
     }
 
-    /// Puts other bytes in place of all three versions. Maps see them unless the length changes.
+    /// Replaces all three versions with `bytes`. Existing maps see the new content unless the length changes.
     pub(super) fn replace(&mut self, bytes: &[u8]) {
         if bytes.len() as u64 == self.len {
             copy_in(self.live(), 0, bytes);
@@ -171,12 +171,12 @@ impl Content {
         self.blocks = self.blocks.as_ref().map(|blocks| blocks.after_crash(self.len, self.durable.pages_with_data()));
     }
 
-    /// A sync that succeeds.
+    /// Simulates a successful fsync, which makes the dirty sectors and the length durable.
     pub(super) fn sync(&mut self) {
         self.blocks.iter_mut().for_each(Blocks::sync);
         let dirty = self.dirty_sectors();
         if self.clean.shares_pages_with(&self.durable) {
-            // Let go of, so that a page changes in place and not in a copy.
+            // Drop the second reference, so that pages are updated in place instead of being copied.
             self.durable = Image::default();
             self.clean.put(self.live.as_ref(), &dirty);
             self.clean.cut(self.len);
@@ -189,7 +189,7 @@ impl Content {
         }
     }
 
-    /// A sync that fails: some dirty sectors arrive, and all are clean from now on.
+    /// Simulates a failed fsync: only some dirty sectors reach the disk, but all are marked clean.
     pub(super) fn sync_in_vain(&mut self, random: &mut Random) {
         let dirty = self.dirty_sectors();
         let in_eight = random.below(9);
@@ -202,8 +202,8 @@ impl Content {
         self.clean.cut(self.len);
     }
 
-    /// Makes the sectors of a range dirty that the medium does not have, whatever the kernel takes for written. The
-    /// others would be written to no effect.
+    /// Marks as dirty the sectors of a range that differ from the disk, even if the kernel considers them clean.
+    /// Rewriting the other sectors would have no effect.
     pub(super) fn write_again(&mut self, range: Range<u64>) {
         let Some(words) = &self.live else { return };
         let sectors = range.start / SECTOR_BYTES..range.end.min(self.len).div_ceil(SECTOR_BYTES);
@@ -216,11 +216,11 @@ impl Content {
             })
             .map(|sector| sector as u32)
             .collect();
-        // Clean is then what the medium has, which differs from what is live.
+        // Resetting the clean version to the durable one makes it differ from the live one, so the sectors are dirty.
         self.clean.put_from(&self.durable, &lost);
     }
 
-    /// Reads what is not dirty from the medium again, as after the cache was dropped.
+    /// Reloads all clean sectors from the durable version, as if the page cache had been dropped.
     pub(super) fn forget_cache(&mut self) {
         let dirty = self.dirty_sectors();
         if let Some(words) = &self.live {
@@ -240,7 +240,7 @@ impl Content {
         self.clean.len = clean_len;
     }
 
-    /// What a kernel may do at any time: writes some of the dirty sectors, in a window of a file that is large.
+    /// Simulates background writeback, which persists a random subset of the dirty sectors in one window of the file.
     pub(super) fn write_back(&mut self, random: &mut Random) {
         let Some(words) = &self.live else { return };
         let sectors = words.len().div_ceil(SECTOR_WORDS) as u64;
@@ -258,19 +258,20 @@ impl Content {
         }
     }
 
-    /// Whether the file's end has moved since a sync.
+    /// Returns whether the file's length has changed since it was last written to disk.
     pub(super) fn is_length_unsynced(&self) -> bool {
         self.len != self.clean.len
     }
 
-    /// The sectors that a crash may take back, in order.
+    /// Returns the indexes of the dirty sectors, which a crash may lose, in ascending order.
     pub(super) fn dirty_sectors(&self) -> Vec<u32> {
         let mut found = Vec::new();
         self.find_dirty(0..usize::MAX, &mut |sector| found.push(sector));
         found
     }
 
-    /// The file after a power loss that spared these of the dirty sectors, and the new length or not.
+    /// Returns the file's content after a power loss in which `kept_sectors` survive, as does the new length if
+    /// `keeps_length` is true.
     pub(super) fn after_crash(&self, keeps_length: bool, kept_sectors: &[u32]) -> Self {
         let mut image = self.durable.clone();
         image.put(self.live.as_ref(), kept_sectors);
@@ -279,7 +280,7 @@ impl Content {
         Self { len: image.len, live: None, clean: image.clone(), durable: image, blocks }
     }
 
-    /// The same file in another machine, all three versions of it.
+    /// Returns an independent copy of all three versions, for a forked machine.
     pub(super) fn twin(&self) -> Self {
         let live = self.live.as_ref().map(|words| {
             Arc::new(words.iter().map(|word| AtomicU64::new(word.load(RELAXED))).collect::<Box<[AtomicU64]>>())
@@ -293,12 +294,12 @@ impl Content {
         }
     }
 
-    /// The live bytes, to be written or mapped.
+    /// Returns the live words for writing or mapping, and creates them from the clean version on first use.
     fn live(&mut self) -> &Words {
         self.live.get_or_insert_with(|| Arc::new(self.clean.words(self.len)))
     }
 
-    /// Calls `found` with each dirty sector of a range of them.
+    /// Calls `found` with each dirty sector whose index is in `within`.
     fn find_dirty(&self, within: Range<usize>, found: &mut impl FnMut(u32)) {
         let Some(words) = &self.live else { return };
         let first_page = within.start / PAGE_SECTORS;
@@ -323,12 +324,13 @@ impl Content {
     }
 }
 
-/// A version of a file that no map reaches. Cloning it copies nothing.
+/// A copy-on-write version of a file's content, which is never mapped. Cloning it copies no data.
 #[derive(Clone, Default, Debug)]
 struct Image {
     len: u64,
-    /// `None`, and everything behind the last page, is zeros. Pages may reach, and lie, behind the length: a sector
-    /// can be written back before the length is. What is there counts once the length covers it.
+    /// The pages of the content. A `None` page, and everything after the last page, reads as zeros. Pages may extend
+    /// beyond the length, because a sector can be written back before the length is. Such data becomes visible once the
+    /// length covers it.
     pages: Arc<Vec<Option<Arc<Page>>>>,
 }
 
@@ -372,7 +374,7 @@ impl Image {
         }
     }
 
-    /// The first `len` bytes as live words.
+    /// Returns a copy of the first `len` bytes as atomic words, for use as the live version.
     fn words(&self, len: u64) -> Box<[AtomicU64]> {
         let count = len.div_ceil(WORD_BYTES) as usize;
         let mut words = Vec::with_capacity(count);
@@ -383,7 +385,7 @@ impl Image {
         words.into_boxed_slice()
     }
 
-    /// Takes sectors from the live bytes.
+    /// Copies the given sectors from the live bytes into this image.
     fn put(&mut self, live: Option<&Words>, sectors: &[u32]) {
         let (Some(live), Some(last)) = (live, sectors.last()) else { return };
         let pages = Arc::make_mut(&mut self.pages);
@@ -400,7 +402,7 @@ impl Image {
         }
     }
 
-    /// Takes sectors from another version.
+    /// Copies the given sectors from `other` into this image.
     fn put_from(&mut self, other: &Self, sectors: &[u32]) {
         let Some(last) = sectors.last() else { return };
         let pages = Arc::make_mut(&mut self.pages);
@@ -413,7 +415,7 @@ impl Image {
         }
     }
 
-    /// Sets the length and forgets what lies behind it.
+    /// Sets the length and discards all data beyond it.
     fn cut(&mut self, len: u64) {
         self.len = len;
         let page_bytes = PAGE_WORDS as u64 * WORD_BYTES;
@@ -434,7 +436,7 @@ impl Image {
     }
 }
 
-/// Reads bytes that lie anywhere across words.
+/// Copies bytes from `words` into `buf`, starting at byte position `at`, which need not be aligned.
 fn copy_out(words: &[AtomicU64], at: u64, buf: &mut [u8]) {
     let (first, skip) = ((at / WORD_BYTES) as usize, (at % WORD_BYTES) as usize);
     let (head, rest) = buf.split_at_mut(if skip == 0 { 0 } else { (8 - skip).min(buf.len()) });
@@ -444,7 +446,7 @@ fn copy_out(words: &[AtomicU64], at: u64, buf: &mut [u8]) {
     }
     let first = first + usize::from(!head.is_empty());
     let (whole, tail) = rest.as_chunks_mut();
-    // No iterators, as in `find_dirty`.
+    // An index loop, because iterators are slow in unoptimised test builds.
     let (mut word, count) = (0, whole.len().min(words.len().saturating_sub(first)));
     while word < count {
         whole[word] = words[first + word].load(RELAXED).to_ne_bytes();
@@ -455,14 +457,15 @@ fn copy_out(words: &[AtomicU64], at: u64, buf: &mut [u8]) {
     }
 }
 
-/// Writes bytes anywhere across words; the other bytes of a word stay what they are, whoever else stores to them.
+/// Copies `bytes` into `words` at byte position `at`, which need not be aligned. The other bytes of a partly written
+/// word are preserved, even under concurrent stores.
 fn copy_in(words: &[AtomicU64], at: u64, bytes: &[u8]) {
     let (first, skip) = ((at / WORD_BYTES) as usize, (at % WORD_BYTES) as usize);
     let (head, rest) = bytes.split_at(if skip == 0 { 0 } else { (8 - skip).min(bytes.len()) });
     let mut words = words[first..].iter();
     let store_part = |word: Option<&AtomicU64>, skip: usize, part: &[u8]| {
         let word = word.expect("the file was made long enough for the write");
-        // The closure always gives a value, so the update cannot be refused.
+        // The closure always returns `Some`, so the update cannot fail.
         let _ = word.fetch_update(RELAXED, RELAXED, |old| {
             let mut new = old.to_ne_bytes();
             new[skip..skip + part.len()].copy_from_slice(part);
@@ -496,17 +499,19 @@ fn fill_with_zeros(words: &[AtomicU64], range: Range<u64>) {
     }
 }
 
-/// Relaxed: calls are ordered by the content's lock; stores through a map by whoever publishes them, as on a disk.
+/// Relaxed is enough: the content's mutex orders the calls, and code that writes through a map does its own
+/// synchronization, as it must with a real file.
 const RELAXED: Ordering = Ordering::Relaxed;
 
 const WORD_BYTES: u64 = size_of::<u64>() as u64;
-/// What a medium writes whole or not at all.
+/// The size of a sector, which is the unit that a disk writes atomically.
 pub(super) const SECTOR_BYTES: u64 = 512;
 const SECTOR_WORDS: usize = (SECTOR_BYTES / WORD_BYTES) as usize;
-/// What is copied at a time when a version changes.
+/// The number of words in a page, which is the unit of copy-on-write.
 const PAGE_WORDS: usize = 512;
-/// Sectors of a page.
+/// The number of sectors in a page.
 pub(super) const PAGE_SECTORS: usize = PAGE_WORDS / SECTOR_WORDS;
 const NO_PAGE: Page = [0; PAGE_WORDS];
-/// How far one spontaneous write-back looks: 256 KiB, so that a large file does not slow every operation.
+/// The number of sectors (256 KiB) that one background writeback scans, so that a large file does not slow every
+/// operation.
 const WINDOW_SECTORS: u64 = 512;

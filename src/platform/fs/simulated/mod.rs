@@ -1,22 +1,22 @@
-//! Files in memory, and a machine around them whose power can be cut between any two operations.
+//! An in-memory file system on a simulated machine that can lose power between any two operations.
 //!
-//! What is simulated, and what a [`crash`](Simulated::crash) may therefore leave:
-//! - *Bytes.* A write, a store through a map and [`zero`](File::zero) change what the program sees. A 512-byte
-//!   sector that differs from what was last written to the medium is dirty, and a crash keeps any subset of the
-//!   dirty sectors. The kernel may write some of them at any operation, so that older versions show up too.
-//! - *Lengths.* A new length is durable once the file was synced; until then a crash may keep it or not, apart from
-//!   the bytes.
-//! - *Names.* A name that was added, replaced or removed is durable once its directory was synced; until then a
-//!   crash keeps any subset of the changes. A rename is atomic. A directory whose name is lost loses what is in it.
-//! - *Failed syncs.* Some of the dirty sectors arrive, and all count as written: the next sync succeeds without
-//!   them. A failed sync of a directory makes its first few changes durable; the others stay pending.
+//! The simulation covers the following, which determines the states that a [`crash`](Simulated::crash) can leave:
+//! - *Data.* A write, a store through a memory map and [`zero`](File::zero) change what the application sees. A
+//!   512-byte sector is dirty if it differs from what was last written to disk, and a crash keeps any subset of the
+//!   dirty sectors. Background writeback can run at any mutating operation, so intermediate versions can survive too.
+//! - *Lengths.* A new length is durable after an fsync of the file. Until then, a crash may keep or lose it,
+//!   independently of the data.
+//! - *Directory entries.* A create, rename or remove is durable after an fsync of its directory. Until then, a crash
+//!   keeps any subset of these changes. A rename is atomic. If a directory's entry is lost, so are its contents.
+//! - *Failed fsyncs.* Only some dirty sectors reach the disk, but all are marked clean, so the next fsync succeeds
+//!   without them. A failed directory fsync makes a prefix of the changes durable, and the rest stay pending.
 //! - *Full disks* and failing operations, on demand: [`set_capacity`](Simulated::set_capacity),
 //!   [`fail`](Simulated::fail).
 //! - *Allocation.* Sparse files and copy-on-write, on demand: [`with_allocation`](Simulated::with_allocation).
 //! - *Descriptor limits*, on demand: [`set_descriptor_limit`](Simulated::set_descriptor_limit).
 //!
-//! What is not: sectors torn in themselves, media that forget what was synced ([`corrupt`](Simulated::corrupt) does
-//! it by hand), unwritten ranges that show another file's old bytes, hard links, permissions.
+//! The simulation does not cover torn writes within a sector, spontaneous loss of fsynced data (inject that with
+//! [`corrupt`](Simulated::corrupt)), unwritten ranges that expose another file's old data, hard links or permissions.
 
 mod random;
 mod fault;
@@ -47,10 +47,11 @@ use crate::platform::fs::simulated::tree::{Durability, PendingName, Tree};
 use crate::platform::fs::{File, Fs, Region};
 use crate::platform::sync::Mutex;
 
-/// A file system in memory. Clones are the same machine; [`crash`](Self::crash) and [`kill`](Self::kill) make
-/// another one and leave this as it is, so that one moment can be continued in many ways.
+/// An in-memory file system for crash and fault testing. Clones refer to the same simulated machine.
+/// [`crash`](Self::crash) and [`kill`](Self::kill) return a new machine and leave this one unchanged, so a test can
+/// explore many outcomes of one moment.
 ///
-/// Paths begin at the machine's root, relative ones too; `..` is refused.
+/// All paths, including relative ones, start at the machine's root. Paths with `..` are rejected.
 ///
 /// ```
 /// use headwater::fs::{Fs, Simulated};
@@ -59,7 +60,7 @@ use crate::platform::sync::Mutex;
 /// let file = fs.create(Path::new("/note"))?;
 /// file.write_at(b"synced", 0)?;
 /// file.sync_data()?;
-/// assert!(fs.crash(0).files().is_empty(), "bytes are safe, the name is not");
+/// assert!(fs.crash(0).files().is_empty(), "the data is synced, but its directory entry is not");
 ///
 /// fs.sync_dir(Path::new("/"))?;
 /// file.write_at(b"UNSAFE", 0)?;
@@ -71,15 +72,15 @@ use crate::platform::sync::Mutex;
 pub struct Simulated(Arc<Machine>);
 
 struct Machine {
-    /// Guards the names. A file's content may be locked while it is held, not the other way round.
+    /// The directory tree. A file's content may be locked while this mutex is held, but not the other way round.
     tree: Mutex<Tree>,
     has_crash_model: bool,
     boot_id: u128,
-    /// The state of the machine's generator, stepped by whoever draws from it.
+    /// The state of the machine's random number generator. Each draw advances it.
     random: AtomicU64,
     writes_back: AtomicBool,
     has_unified_cache: AtomicBool,
-    /// Bytes that all files together may have.
+    /// The total number of bytes that all files may use.
     capacity: AtomicU64,
     allocation: OnceLock<Allocation>,
     /// The number of open files.
@@ -87,29 +88,30 @@ struct Machine {
     descriptor_limit: AtomicU64,
     operations: AtomicU64,
     operations_by_kind: [AtomicU64; OpKind::ALL.len()],
-    /// Whether a hook or a fault was ever set: spares the locks below where nobody looks.
+    /// Whether a hook or a fault was ever set. While it is false, operations skip the two locks below.
     is_watched: AtomicBool,
-    /// Guards the list alone.
+    /// The injected faults. The mutex protects only this list.
     faults: Mutex<Vec<Fault>>,
-    /// Guards the pointer: the hook is called without the lock.
+    /// The operation hook. The mutex protects only the pointer, and is released before the hook is called.
     hook: Mutex<Option<Hook>>,
-    /// The machine as it was when its power was cut.
+    /// A snapshot of the machine at the moment of `cut_power`.
     cut: OnceLock<Simulated>,
-    /// Held by a sync and while the power is cut, before any other lock: no sync succeeds whose bytes the cut has missed.
+    /// A mutex that each fsync and `cut_power` take before any other lock. It ensures that no fsync reports success for
+    /// data that the power-loss snapshot lacks.
     syncing: Mutex<()>,
 }
 
 type Hook = Arc<dyn Fn(&Simulated, Operation<'_>) + Send + Sync>;
 
 impl Simulated {
-    /// A machine with the crash model. The same seed and the same operations give the same run.
+    /// Creates a machine that simulates crashes. The same seed and the same operations always give the same run.
     pub fn new(seed: u64) -> Self {
         let boot_id = u128::from(mix(seed)) << 64 | 1;
         Self::with(Tree::new(Durability::Sync), boot_id, mix(seed ^ GAMMA))
     }
 
-    /// Plain memory, without the crash model and its cost: what `Broker::in_memory()` stands on. The length of a
-    /// file is set without touching its memory.
+    /// Creates a plain in-memory file system without the cost of crash simulation, as used by `Broker::in_memory()`.
+    /// Extending a file does not touch the new memory.
     pub fn memory() -> Self {
         let boot_id = u128::from(disk::unguessable()) << 64 | 1;
         Self::with(Tree::new(Durability::Nothing), boot_id, disk::unguessable())
@@ -138,14 +140,15 @@ impl Simulated {
         }))
     }
 
-    /// The machine says of itself that maps and writes do not meet in one cache, as disks other than Linux's do.
+    /// Makes the machine report that memory maps and writes do not share a page cache, as on platforms other than
+    /// Linux.
     #[must_use]
     pub fn without_unified_cache(self) -> Self {
         self.0.has_unified_cache.store(false, RELAXED);
         self
     }
 
-    /// The kernel writes nothing back before it is told to: what is unsynced then depends on the operations alone.
+    /// Disables background writeback, so that the set of unsynced changes depends only on the operations performed.
     #[must_use]
     pub fn without_write_back(self) -> Self {
         self.0.writes_back.store(false, RELAXED);
@@ -154,8 +157,8 @@ impl Simulated {
 
     /// Chooses how files use the disk's capacity. The default is [`Allocation::Dense`].
     ///
-    /// With the other kinds, a sync panics if it finds bytes that were stored through a map where no block is reserved.
-    /// On a real disk that is full, such a store kills the process with SIGBUS.
+    /// With the other modes, an fsync panics if it finds bytes that were written through a map without a reserved
+    /// block. On a full real disk, such a write kills the process with SIGBUS.
     ///
     /// ```
     /// use headwater::fs::{Fs, Simulated, simulated::Allocation};
@@ -172,19 +175,28 @@ impl Simulated {
     /// If the allocation was chosen before, or the machine has been used.
     #[must_use]
     pub fn with_allocation(self, allocation: Allocation) -> Self {
-        assert!(self.0.allocation.set(allocation).is_ok(), "the allocation is chosen once, before the first file");
+        assert!(
+            self.0.allocation.set(allocation).is_ok(),
+            "call `with_allocation` only once, before creating any file"
+        );
         self
     }
 
-    /// The machine after a power loss at this moment: what was synced, and of the rest what the seed says. It has a
-    /// new boot id, no locks and no faults; operations are counted from 0 again.
+    /// Returns a new machine in the state that a power loss would leave now. It has all fsynced data, and a subset of
+    /// the unsynced changes that depends on `seed`. It has a new boot ID and no locks or faults, and its operation
+    /// counts start at 0.
     ///
-    /// Seed 0 keeps nothing of the rest and seed 1 all of it. Any other draws how it chooses (coin flips of several
-    /// odds, sector by sector or page by page; only what lies early or late in each file; only the first sector of
-    /// each run, where a batch has its commit word, or all but it; all but one) and then chooses.
+    /// Seed 0 loses all unsynced changes, and seed 1 keeps them all. Any other seed selects a strategy for the dirty
+    /// sectors:
+    /// - keep each sector, or each page, with some probability;
+    /// - keep only a prefix, or only a suffix, of each file's dirty sectors;
+    /// - keep only the first sector of each contiguous run, where a batch has its commit word, or all but that sector;
+    /// - keep all or none.
+    ///
+    /// Some seeds then flip the outcome of one change.
     ///
     /// # Panics
-    /// If the machine has no crash model.
+    /// If the machine was created by [`memory`](Self::memory), which does not simulate crashes.
     pub fn crash(&self, seed: u64) -> Simulated {
         let found = self.moment();
         let tree = found.0.tree.lock();
@@ -192,21 +204,22 @@ impl Simulated {
         found.after_crash(&tree, &items, &survivors(seed, &items), seed)
     }
 
-    /// As [`crash`](Self::crash), with of the rest only what `keep` wants, by its index in
-    /// [`unsynced`](Self::unsynced). The rest's 2^n subsets are all that a crash can leave at this moment.
+    /// Simulates a power loss as [`crash`](Self::crash) does, but keeps exactly the changes for which `keep` returns
+    /// true. `keep` receives an index into [`unsynced`](Self::unsynced). The 2^n subsets of those changes are all the
+    /// states that a crash can leave at this moment.
     ///
     /// # Panics
-    /// If the machine has no crash model.
+    /// If the machine was created by [`memory`](Self::memory), which does not simulate crashes.
     pub fn crash_keeping(&self, keep: impl Fn(usize) -> bool) -> Simulated {
         let found = self.moment();
         let items = found.items(&found.0.tree.lock());
-        // The caller's code runs without a lock: it may ask the machine what it is deciding about.
+        // Call `keep` without holding a lock, because it may query the machine.
         let kept: Vec<bool> = (0..items.len()).map(keep).collect();
         found.after_crash(&found.0.tree.lock(), &items, &kept, 0)
     }
 
-    /// What a crash at this moment may keep or take back, in an order that stays the same until something changes:
-    /// names by directory and time, then each file's length and sectors.
+    /// Returns the changes that a crash at this moment may keep or lose. The order is stable until the file system
+    /// changes: first the directory changes, by directory and time, and then each file's length and sectors.
     pub fn unsynced(&self) -> Vec<Unsynced> {
         let found = self.moment();
         let tree = found.0.tree.lock();
@@ -227,53 +240,54 @@ impl Simulated {
         found.items(&tree).into_iter().map(describe).collect()
     }
 
-    /// The machine after nothing but the process died: all bytes and names as they were seen last, synced or not,
-    /// and the same boot id; no locks, no faults. What was unsynced still is.
+    /// Returns a new machine in the state that a process crash would leave. All data and directory entries survive, and
+    /// unsynced changes remain unsynced. The machine keeps its boot ID, and has no locks or faults.
     pub fn kill(&self) -> Simulated {
         let found = self.moment();
         let tree = found.0.tree.lock().twin();
         found.fork(tree, found.0.boot_id, 0)
     }
 
-    /// Cuts the power under whoever is running: every operation fails from now on, and [`crash`](Self::crash) and
-    /// [`kill`](Self::kill) go on from this moment, whatever is still stored through maps.
+    /// Cuts the power while the machine is in use, so that every later operation fails. [`crash`](Self::crash) and
+    /// [`kill`](Self::kill) then start from the state at this moment, and ignore later writes through memory maps.
     pub fn cut_power(&self) {
         let _cutting = self.0.syncing.lock();
         self.0.cut.get_or_init(|| self.kill());
     }
 
-    /// Calls `hook` before every mutating operation, in place of the hook that was there. No lock is held
-    /// meanwhile: the hook may crash the machine it is given, or cut its power.
+    /// Sets a hook that is called before every mutating operation, replacing any previous hook. No lock is held during
+    /// the call, so the hook may crash the machine that it receives, or cut its power.
     pub fn on_operation(&self, hook: impl Fn(&Simulated, Operation<'_>) + Send + Sync + 'static) {
         *self.0.hook.lock() = Some(Arc::new(hook));
         // Release: pairs with the Acquire in `begin`.
         self.0.is_watched.store(true, Ordering::Release);
     }
 
-    /// How many mutating operations there have been, failed ones too.
+    /// Returns the number of mutating operations so far, including failed ones.
     pub fn operations(&self) -> u64 {
         self.0.operations.load(RELAXED)
     }
 
-    /// How many operations of a kind there have been, failed ones too.
+    /// Returns the number of operations of this kind so far, including failed ones.
     pub fn operations_of(&self, kind: OpKind) -> u64 {
         self.0.operations_by_kind[kind as usize].load(RELAXED)
     }
 
-    /// Makes operations fail. Where several faults hit one operation, the one given first counts.
+    /// Injects a fault. If several faults match one operation, the one that was injected first applies.
     pub fn fail(&self, fault: Fault) {
         self.0.faults.lock().push(fault);
         // Release: pairs with the Acquire in `begin`.
         self.0.is_watched.store(true, Ordering::Release);
     }
 
-    /// Takes all faults back. What they did to the files stays.
+    /// Removes all injected faults. Their earlier effects on files remain.
     pub fn heal(&self) {
         self.0.faults.lock().clear();
     }
 
-    /// Limits the space that all files together may take. An operation that needs more fails with `StorageFull`. The
-    /// machine's [`Allocation`] says what takes space: by default lengths, whether or not the bytes were ever written.
+    /// Limits the total space that files may use. An operation that needs more fails with `StorageFull`. The machine's
+    /// [`Allocation`] determines what uses space; by default, a file uses its whole length, even if it was never
+    /// written.
     pub fn set_capacity(&self, bytes: u64) {
         self.0.capacity.store(bytes, RELAXED);
     }
@@ -289,10 +303,11 @@ impl Simulated {
         self.0.descriptors.load(RELAXED)
     }
 
-    /// Changes a file on the medium, behind everybody's back. Maps see it, unless the length changes.
+    /// Simulates disk corruption by applying `change` to a file's content, both on disk and in the page cache. Existing
+    /// memory maps see the change, unless it alters the length.
     ///
     /// # Errors
-    /// `NotFound`, if there is no such file.
+    /// `NotFound` if there is no such file.
     pub fn corrupt(&self, path: impl AsRef<Path>, change: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
         let file = self.moment().0.tree.lock().file(path.as_ref())?;
         let mut bytes = file.content.lock().bytes();
@@ -301,28 +316,31 @@ impl Simulated {
         Ok(())
     }
 
-    /// All files, in the order of their paths.
+    /// Returns the paths of all files, sorted.
     pub fn files(&self) -> Vec<PathBuf> {
         self.moment().0.tree.lock().live_files().into_iter().map(|(path, _)| path).collect()
     }
 
-    /// A whole file, as a program would see it.
+    /// Returns the whole content of a file as the application sees it, including unsynced changes.
     ///
     /// # Errors
-    /// `NotFound`, if there is no such file.
+    /// `NotFound` if there is no such file.
     pub fn read_file(&self, path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
         let file = self.moment().0.tree.lock().file(path.as_ref())?;
         let bytes = file.content.lock().bytes();
         Ok(bytes)
     }
 
-    /// The machine to look at: as it was when its power was cut, or this.
+    /// Returns the machine state to inspect: the snapshot from `cut_power` if there is one, or else this machine.
     fn moment(&self) -> &Simulated {
         self.0.cut.get().unwrap_or(self)
     }
 
     fn items(&self, tree: &Tree) -> Vec<Item> {
-        assert!(self.0.has_crash_model, "Simulated::memory() has no crash model; Simulated::new(seed) has");
+        assert!(
+            self.0.has_crash_model,
+            "Simulated::memory() has no crash model; use Simulated::new(seed) to simulate crashes"
+        );
         let mut items = vec![Item::Name; tree.pending_total()];
         for inode in tree.files() {
             let content = inode.content.lock();
@@ -350,11 +368,11 @@ impl Simulated {
             }
             inode.content.lock().after_crash(keeps_length, &sectors)
         };
-        // It never comes round to an earlier one: the lower half begins at 1 and counts the crashes.
+        // Boot IDs never repeat: the low 64 bits start at 1 and count the crashes.
         self.fork(tree.after_crash(&kept[..names], content), self.0.boot_id + 1, seed)
     }
 
-    /// Another machine of the same kind, with its own chance.
+    /// Returns a new machine with this machine's settings, the given tree, and its own random sequence.
     fn fork(&self, tree: Tree, boot_id: u128, seed: u64) -> Simulated {
         let fork = Self::with(tree, boot_id, mix(self.0.random.load(RELAXED) ^ mix(seed)));
         fork.0.writes_back.store(self.0.writes_back.load(RELAXED), RELAXED);
@@ -368,12 +386,12 @@ impl Simulated {
         *self.0.allocation.get_or_init(Allocation::default)
     }
 
-    /// A generator that goes on where the last one began.
+    /// Returns a new generator that is seeded from the machine's random state, and advances that state.
     fn draw(&self) -> Random {
         Random::new(mix(self.0.random.fetch_add(GAMMA, RELAXED)))
     }
 
-    /// Counts an operation, shows it to the hook and lets the kernel write back; says how it is to fail, if so.
+    /// Counts an operation, calls the hook and possibly runs background writeback. Returns the fault to inject, if any.
     fn begin_or_fault(&self, kind: OpKind, path: &Path) -> io::Result<Option<FaultKind>> {
         self.check_power()?;
         let number_of_kind = self.0.operations_by_kind[kind as usize].fetch_add(1, RELAXED);
@@ -413,7 +431,7 @@ impl Simulated {
         self.0.cut.get().map_or(Ok(()), |_| Err(FaultKind::Eio.error()))
     }
 
-    /// Once in a while, writes some dirty sectors of one file.
+    /// Writes back some dirty sectors of one random file, on average once in `WRITE_BACK_EVERY` calls.
     fn write_back(&self) {
         let mut random = self.draw();
         if random.below(WRITE_BACK_EVERY) != 0 {
@@ -436,7 +454,7 @@ impl Simulated {
         }
     }
 
-    /// Refuses to make a file without holes longer than there is room for.
+    /// Fails with `ENOSPC` if allocation is dense and growing the file to `len` would exceed the free space.
     fn check_room(&self, inode: &Inode, len: u64) -> io::Result<()> {
         let growth = len.saturating_sub(inode.content.lock().len());
         let is_full = growth > 0 && self.allocation() == Allocation::Dense && growth > self.room();
@@ -569,7 +587,7 @@ impl Fs for Simulated {
 struct SimulatedFile {
     fs: Simulated,
     inode: Arc<Inode>,
-    /// The name it was opened by.
+    /// The path with which the file was opened.
     path: Box<Path>,
     access: Access,
 }
@@ -578,7 +596,7 @@ struct SimulatedFile {
 enum Access {
     ReadWrite,
     ReadOnly,
-    /// Reads and writes, and holds the file's lock until it is dropped.
+    /// Read and write access, plus the file's lock, which is held until the handle is dropped.
     Lock,
 }
 
@@ -588,7 +606,7 @@ impl SimulatedFile {
         self.fs.begin(kind, &self.path)
     }
 
-    /// Takes the blocks that a write needs. Returns the position up to which there was room.
+    /// Reserves the blocks that a write needs. Returns the position up to which space was available.
     fn reserve_write(&self, range: Range<u64>) -> u64 {
         if self.fs.allocation() == Allocation::Dense {
             return range.end;
@@ -599,7 +617,7 @@ impl SimulatedFile {
 
     fn check_access(&self, kind: OpKind) -> io::Result<()> {
         if self.access == Access::ReadOnly && kind.is_mutating() && kind != OpKind::SyncData {
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "the file was opened for reading"));
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "the file was opened read-only"));
         }
         Ok(())
     }
@@ -719,7 +737,7 @@ impl Drop for SimulatedFile {
     }
 }
 
-/// Relaxed: these numbers order nothing but themselves.
+/// Relaxed is enough, because these counters and settings do not synchronize any other memory.
 const RELAXED: Ordering = Ordering::Relaxed;
-/// One mutating operation in so many is a moment at which the kernel writes something back.
+/// The average number of mutating operations between two background writebacks.
 const WRITE_BACK_EVERY: u64 = 16;

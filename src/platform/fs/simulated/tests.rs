@@ -1,4 +1,4 @@
-//! Unit tests of the simulator: that it loses what a disk may lose, keeps what a disk must keep, and forks cleanly.
+//! Tests that the simulator loses what a disk may lose, keeps what a disk must keep, and isolates its forks.
 
 use std::collections::BTreeSet;
 
@@ -9,12 +9,12 @@ const ROOT: &str = "/";
 const FILE: &str = "/file";
 const NO_FILES: [&Path; 0] = [];
 
-/// A machine without spontaneous write-back, so that a test can say what is unsynced.
+/// Returns a machine without background writeback, so that a test knows exactly what is unsynced.
 fn quiet() -> Simulated {
     Simulated::new(1).without_write_back()
 }
 
-/// A file of so many bytes of 1, all durable.
+/// Creates a file of `len` bytes with the value 1, and makes its content and directory entry durable.
 fn with_durable_file(fs: &Simulated, len: usize) -> Arc<dyn File> {
     let file = fs.create(Path::new(FILE)).expect("create");
     file.write_at(&vec![1; len], 0).expect("write_at");
@@ -24,7 +24,7 @@ fn with_durable_file(fs: &Simulated, len: usize) -> Arc<dyn File> {
     file
 }
 
-/// Stores eight bytes as a program does through its map.
+/// Writes eight bytes through a memory map, as an application would.
 fn store(region: &Region, position: usize, value: [u8; 8]) {
     let Region::Memory(words, _) = region else { panic!("the simulator maps its own memory") };
     words[position / 8].store(u64::from_ne_bytes(value), RELAXED);
@@ -35,7 +35,7 @@ fn read(fs: &Simulated) -> Vec<u8> {
 }
 
 #[test]
-fn both_kinds_of_machine_do_what_every_file_system_must() {
+fn both_modes_pass_the_conformance_checks() {
     for fs in [Simulated::memory(), Simulated::new(3), quiet()] {
         fs.create_dir(Path::new("/data/dir")).expect("create_dir");
         tests::check(&fs, Path::new("/data/dir"));
@@ -44,25 +44,25 @@ fn both_kinds_of_machine_do_what_every_file_system_must() {
 }
 
 #[test]
-fn after_a_failed_sync_a_forgotten_cache_shows_what_the_medium_holds() {
+fn forget_cache_after_failed_sync_exposes_disk_content() {
     let lost = (0..20).filter(|seed| {
         let fs = Simulated::new(*seed).without_write_back();
         let file = with_durable_file(&fs, 4096);
         file.write_at(&[2; 4096], 0).expect("write_at");
         fs.fail(Fault::once(FaultKind::Eio).only(OpKind::SyncData));
-        file.sync_data().expect_err("the sync was to fail");
-        file.sync_data().expect("the next one says that all is well");
+        file.sync_data().expect_err("the injected fault fails the sync");
+        file.sync_data().expect("the next sync reports success");
         assert_eq!(read(&fs), [2; 4096], "the cache still has what was written");
         file.forget_cache().expect("forget_cache");
         let medium = fs.crash(0).read_file(FILE).expect("the file is there");
-        assert_eq!(read(&fs), medium, "what is read is not what the medium holds");
+        assert_eq!(read(&fs), medium, "reads differ from the disk's content");
         medium != [2; 4096]
     });
     assert!(lost.count() > 0, "no failed sync lost anything");
 }
 
 #[test]
-fn a_crash_keeps_what_was_synced_and_any_subset_of_the_sectors_that_were_not() {
+fn crash_keeps_synced_data_and_any_unsynced_subset() {
     let fs = quiet();
     let file = with_durable_file(&fs, 4096);
     file.write_at(&[2; 6 * 512], 512).expect("write_at");
@@ -79,11 +79,11 @@ fn a_crash_keeps_what_was_synced_and_any_subset_of_the_sectors_that_were_not() {
     }
     assert_eq!(seen.len(), 64, "not every subset of 6 sectors was reached");
     assert_eq!(read(&fs), read(&fs.crash(1)), "seed 1 does not keep everything");
-    assert_eq!(read(&fs.crash(0)), [1; 4096], "seed 0 does not take everything back");
+    assert_eq!(read(&fs.crash(0)), [1; 4096], "seed 0 kept an unsynced change");
 }
 
 #[test]
-fn a_store_through_a_map_is_lost_until_it_was_synced() {
+fn mapped_write_is_not_durable_until_synced() {
     let fs = quiet();
     let file = with_durable_file(&fs, 1 << 16);
     let region = file.map(1 << 16).expect("map");
@@ -96,7 +96,7 @@ fn a_store_through_a_map_is_lost_until_it_was_synced() {
 }
 
 #[test]
-fn a_name_is_lost_until_its_directory_was_synced_and_takes_its_directory_along() {
+fn directory_entry_is_not_durable_until_sync_dir() {
     let fs = quiet();
     let (dir, path) = (Path::new("/dir"), Path::new("/dir/file"));
     fs.create_dir(dir).expect("create_dir");
@@ -115,7 +115,7 @@ fn a_name_is_lost_until_its_directory_was_synced_and_takes_its_directory_along()
 }
 
 #[test]
-fn a_rename_is_atomic_in_every_crash() {
+fn rename_is_atomic_in_every_crash() {
     let fs = quiet();
     with_durable_file(&fs, 3);
     for version in [2, 3] {
@@ -137,7 +137,7 @@ fn a_rename_is_atomic_in_every_crash() {
 }
 
 #[test]
-fn every_subset_of_what_is_unsynced_is_a_crash_of_its_own() {
+fn crash_keeping_reaches_every_unsynced_subset() {
     let fs = quiet();
     let file = with_durable_file(&fs, 2048);
     file.set_len(1536).expect("set_len");
@@ -166,7 +166,7 @@ fn every_subset_of_what_is_unsynced_is_a_crash_of_its_own() {
 }
 
 #[test]
-fn a_length_that_is_lost_takes_the_bytes_behind_it() {
+fn lost_length_change_discards_the_appended_bytes() {
     let fs = quiet();
     let file = with_durable_file(&fs, 700);
     file.write_at(&[2; 1000], 600).expect("write_at");
@@ -181,11 +181,11 @@ fn a_length_that_is_lost_takes_the_bytes_behind_it() {
     file.set_len(100).expect("set_len");
     file.sync_data().expect("sync_data");
     file.set_len(700).expect("set_len");
-    assert_eq!(fs.unsynced(), [Unsynced::Length { path: FILE.into() }], "what was cut off is still on the medium");
+    assert_eq!(fs.unsynced(), [Unsynced::Length { path: FILE.into() }], "truncated data is still on the disk");
 }
 
 #[test]
-fn what_a_failed_sync_lost_is_not_brought_back_by_the_next() {
+fn later_sync_does_not_recover_a_failed_sync() {
     let mut lost = 0;
     for seed in 0..50 {
         let fs = Simulated::new(seed).without_write_back();
@@ -193,19 +193,19 @@ fn what_a_failed_sync_lost_is_not_brought_back_by_the_next() {
         file.write_at(&[2; 4096], 0).expect("write_at");
         fs.fail(Fault::once(FaultKind::Eio).only(OpKind::SyncData).after(1));
         assert_eq!(file.sync_data().expect_err("the fault").raw_os_error(), cfg!(unix).then_some(5));
-        file.sync_data().expect("the kernel takes everything for written");
+        file.sync_data().expect("the kernel considers all sectors clean");
         assert_eq!(fs.unsynced(), []);
         assert_eq!(read(&fs), [2; 4096], "the program still sees what it wrote");
         lost += read(&fs.crash(1)).chunks(512).filter(|sector| sector[0] == 1).count();
         file.write_at(&[3; 512], 0).expect("write_at");
         file.sync_data().expect("sync_data");
-        assert_eq!(read(&fs.crash(0))[..512], [3; 512], "what was written after it is safe again");
+        assert_eq!(read(&fs.crash(0))[..512], [3; 512], "a write after the failed sync is durable");
     }
     assert!((50..350).contains(&lost), "of 400 sectors {lost} were lost");
 }
 
 #[test]
-fn a_failed_directory_sync_may_or_may_not_have_done_it() {
+fn failed_sync_dir_persists_a_prefix_of_changes() {
     let mut seen = BTreeSet::new();
     for seed in 0..50 {
         let fs = Simulated::new(seed);
@@ -222,7 +222,7 @@ fn a_failed_directory_sync_may_or_may_not_have_done_it() {
 }
 
 #[test]
-fn the_kernel_may_have_written_an_older_version_back() {
+fn writeback_can_persist_intermediate_versions() {
     let fs = Simulated::new(5);
     let file = with_durable_file(&fs, 512);
     let mut seen = BTreeSet::new();
@@ -234,7 +234,7 @@ fn the_kernel_may_have_written_an_older_version_back() {
 }
 
 #[test]
-fn a_killed_process_leaves_everything_but_its_locks_and_what_was_unsynced_still_is() {
+fn kill_keeps_unsynced_data_and_releases_locks() {
     let fs = quiet();
     let file = with_durable_file(&fs, 512);
     let _lock = fs.lock(Path::new("/LOCK")).expect("lock");
@@ -252,7 +252,7 @@ fn a_killed_process_leaves_everything_but_its_locks_and_what_was_unsynced_still_
 }
 
 #[test]
-fn a_fork_and_its_origin_do_not_see_each_other() {
+fn forks_are_isolated_from_their_origin() {
     let fs = quiet();
     let file = with_durable_file(&fs, 8192);
     let forks = [fs.crash(0), fs.crash(1), fs.kill()];
@@ -273,7 +273,7 @@ fn a_fork_and_its_origin_do_not_see_each_other() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run() {
+fn same_seed_gives_the_same_run() {
     let run = || {
         let fs = Simulated::new(11);
         let file = fs.create(Path::new(FILE)).expect("create");
@@ -287,7 +287,7 @@ fn the_same_seed_gives_the_same_run() {
 }
 
 #[test]
-fn the_hook_sees_every_mutating_operation_before_it_happens_and_may_crash_the_machine() {
+fn hook_runs_before_every_mutating_operation() {
     let fs = quiet();
     let seen: Arc<Mutex<Vec<(u64, OpKind, usize)>>> = Arc::default();
     let log = Arc::clone(&seen);
@@ -311,7 +311,7 @@ fn the_hook_sees_every_mutating_operation_before_it_happens_and_may_crash_the_ma
 }
 
 #[test]
-fn a_fault_hits_what_it_says_as_often_as_it_says() {
+fn fault_respects_its_kind_filter_and_count() {
     let fs = quiet();
     let file = with_durable_file(&fs, 8);
     let write = || file.write_at(b"x", 0).err().map(|error| error.kind());
@@ -329,14 +329,14 @@ fn a_fault_hits_what_it_says_as_often_as_it_says() {
     assert_eq!(refusal.raw_os_error(), cfg!(unix).then_some(24));
     fs.open(Path::new(FILE)).expect("the third");
     fs.fail(Fault::forever(FaultKind::Eio));
-    file.read_at(&mut [0; 4], 0).expect("a reading operation is hit only when it is named");
+    file.read_at(&mut [0; 4], 0).expect("a fault affects reads only if `only` selects them");
     file.set_len(0).expect_err("the fault");
     fs.create(Path::new("/new")).expect_err("the fault");
     assert_eq!((fs.files().len(), file.len().expect("len")), (1, 9), "a failed operation did something");
 }
 
 #[test]
-fn a_short_write_leaves_a_beginning_of_what_was_to_be_written() {
+fn short_write_stores_a_prefix() {
     let mut seen = BTreeSet::new();
     for seed in 0..100 {
         let fs = Simulated::new(seed);
@@ -351,7 +351,7 @@ fn a_short_write_leaves_a_beginning_of_what_was_to_be_written() {
 }
 
 #[test]
-fn a_full_disk_refuses_what_makes_files_longer_and_nothing_else() {
+fn full_dense_disk_rejects_only_file_growth() {
     let fs = quiet();
     let file = with_durable_file(&fs, 1000);
     fs.set_capacity(1500);
@@ -363,14 +363,14 @@ fn a_full_disk_refuses_what_makes_files_longer_and_nothing_else() {
     assert_eq!(file.len().expect("len"), 1000);
     file.write_at(&[2; 1000], 0).expect("within the file");
     file.set_len(1500).expect("just enough");
-    full(fs.create(Path::new("/other")).expect("a name takes no room").set_len(1));
+    full(fs.create(Path::new("/other")).expect("an empty file needs no space").set_len(1));
     assert_eq!(fs.crash(0).free_space(Path::new(ROOT)).expect("free_space"), 500, "a crash changed the disk's size");
     fs.remove(Path::new(FILE)).expect("remove");
     assert_eq!(fs.free_space(Path::new(ROOT)).expect("free_space"), 1500);
 }
 
 #[test]
-fn sparse_machines_conform_and_allocate_as_the_kernel_does() {
+fn sparse_modes_conform_and_allocate_like_the_kernel() {
     for allocation in [Allocation::Sparse, Allocation::CopyOnWrite] {
         tests::check(&quiet().with_allocation(allocation), Path::new(ROOT));
         tests::check_allocation(&quiet().with_allocation(allocation), Path::new(ROOT));
@@ -379,7 +379,7 @@ fn sparse_machines_conform_and_allocate_as_the_kernel_does() {
 
 #[test]
 #[cfg(unix)]
-fn descriptors_are_limited_as_the_kernel_limits_them() {
+fn descriptor_limit_matches_the_kernel() {
     let fs = quiet();
     fs.set_descriptor_limit(8);
     tests::check_descriptor_limit(&fs, Path::new(ROOT));
@@ -387,7 +387,7 @@ fn descriptors_are_limited_as_the_kernel_limits_them() {
 }
 
 #[test]
-fn a_full_sparse_disk_overwrites_and_zeroes_but_stops_a_write_at_a_hole() {
+fn full_sparse_disk_rejects_only_new_blocks() {
     let fs = quiet().with_allocation(Allocation::Sparse);
     let file = with_durable_file(&fs, 4096);
     fs.set_capacity(4096);
@@ -400,7 +400,7 @@ fn a_full_sparse_disk_overwrites_and_zeroes_but_stops_a_write_at_a_hole() {
 }
 
 #[test]
-fn a_full_copy_on_write_disk_refuses_to_overwrite_what_was_synced() {
+fn full_copy_on_write_disk_rejects_overwriting_synced_data() {
     let fs = quiet().with_allocation(Allocation::CopyOnWrite);
     let file = with_durable_file(&fs, 8192);
     file.write_at(&[2], 0).expect("there is room for a copy");
@@ -415,7 +415,7 @@ fn a_full_copy_on_write_disk_refuses_to_overwrite_what_was_synced() {
 }
 
 #[test]
-fn a_store_that_could_be_a_sigbus_panics_at_the_next_sync() {
+fn unreserved_mapped_write_panics_at_the_next_sync() {
     use Allocation::{CopyOnWrite, Sparse};
     for (allocation, position, is_safe) in [(Sparse, 0, true), (Sparse, 4096, false), (CopyOnWrite, 0, false)] {
         let file = with_durable_file(&quiet().with_allocation(allocation), 4096);
@@ -427,7 +427,7 @@ fn a_store_that_could_be_a_sigbus_panics_at_the_next_sync() {
 }
 
 #[test]
-fn corruption_shows_through_maps_and_outlives_a_crash() {
+fn corruption_is_visible_in_maps_and_survives_a_crash() {
     let fs = quiet();
     let region = with_durable_file(&fs, 1024).map(1024).expect("map");
     fs.corrupt(FILE, |bytes| bytes[512..520].fill(7)).expect("it is there");
@@ -441,7 +441,7 @@ fn corruption_shows_through_maps_and_outlives_a_crash() {
 }
 
 #[test]
-fn a_cut_freezes_the_machine_under_those_who_run_on_it() {
+fn cut_power_fails_operations_and_freezes_the_state() {
     let fs = quiet();
     let file = with_durable_file(&fs, 512);
     let region = file.map(512).expect("map");
@@ -456,12 +456,12 @@ fn a_cut_freezes_the_machine_under_those_who_run_on_it() {
     eio(fs.sync_dir(Path::new(ROOT)));
     eio(fs.list(Path::new(ROOT)).map(drop));
     assert_eq!(read(&fs.crash(0))[..8], [1; 8]);
-    assert_eq!(read(&fs.crash(1))[..8], [2; 8], "a store after the cut reached the medium");
+    assert_eq!(read(&fs.crash(1))[..8], [2; 8], "a store after the power loss reached the disk");
     assert_eq!(fs.unsynced().len(), 1);
 }
 
 #[test]
-fn the_hook_may_cut_the_power_before_an_operation_happens() {
+fn hook_can_cut_power_before_an_operation() {
     let fs = quiet();
     fs.on_operation(|fs, operation| {
         if operation.kind == OpKind::SyncDir {
@@ -474,7 +474,7 @@ fn the_hook_may_cut_the_power_before_an_operation_happens() {
 }
 
 #[test]
-fn the_length_of_a_mapped_file_stays_what_it_is() {
+fn mapped_file_rejects_a_length_change() {
     let fs = Simulated::memory();
     let file = fs.create(Path::new(FILE)).expect("create");
     file.set_len(100).expect("set_len");
@@ -484,11 +484,11 @@ fn the_length_of_a_mapped_file_stays_what_it_is() {
     }
     file.set_len(100).expect("nothing to change");
     drop(region);
-    file.set_len(99).expect("nobody has it mapped any more");
+    file.set_len(99).expect("the file is no longer mapped");
 }
 
 #[test]
-fn what_is_forgotten_is_let_go() {
+fn removed_files_and_directories_are_freed() {
     for fs in [Simulated::memory(), quiet()] {
         for _ in 0..10 {
             fs.create_dir(Path::new("/a/b")).expect("create_dir");
@@ -506,7 +506,7 @@ fn what_is_forgotten_is_let_go() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn a_file_nobody_writes_to_takes_no_memory() {
+fn unwritten_file_uses_no_resident_memory() {
     let resident_pages = || {
         let statm = crate::platform::fs::disk::Disk.open_read(Path::new("/proc/self/statm")).expect("Linux has it");
         let mut text = [0; 200];
@@ -529,7 +529,7 @@ fn a_file_nobody_writes_to_takes_no_memory() {
 }
 
 #[test]
-fn random_bytes_in_random_places_match_a_plain_vector_through_syncs_forks_and_crashes() {
+fn random_operations_match_a_vec_model_across_crashes() {
     for seed in 0..200 {
         let mut random = Random::new(seed);
         let mut fs = Simulated::new(seed);

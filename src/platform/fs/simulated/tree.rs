@@ -1,7 +1,7 @@
-//! The names of the simulator's files, each directory in two versions: *live* is what the program sees, *durable*
-//! what is on the medium. Between them lie the pending changes, in order, until the directory is synced.
+//! The simulator's directory tree. Each directory has a *live* version, which the application sees, and a *durable*
+//! version, which is on disk. An ordered list of pending changes separates the two until the directory is fsynced.
 //!
-//! Directories and files have numbers, so that the maps of names can be shared between forks.
+//! Entries refer to directories and files by ID, so that forked machines can share the entry maps.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,26 +10,26 @@ use std::sync::Arc;
 
 use crate::platform::fs::simulated::inode::{Content, FileId, Inode};
 
-/// The number of a directory.
+/// The ID of a simulated directory.
 pub(super) type DirId = u64;
 
-/// All names and all files of a machine.
+/// All directories and files of a simulated machine.
 #[derive(Debug)]
 pub(super) struct Tree {
     dirs: BTreeMap<DirId, Dir>,
-    /// Every file that has a name, or may have one after a crash.
+    /// Every file that has a directory entry, or may have one after a crash.
     files: BTreeMap<FileId, Arc<Inode>>,
-    /// The next number for a directory or file.
+    /// The next unused directory or file ID.
     next_id: u64,
     names: Durability,
 }
 
-/// What a name needs to be durable.
+/// The condition under which a directory change becomes durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Durability {
-    /// A sync of its directory; until then the change is pending.
+    /// A change is pending until its directory is fsynced.
     Sync,
-    /// Nothing: there is no crash model, and nothing is kept of the past.
+    /// Changes apply immediately and no history is kept, because the machine does not simulate crashes.
     Nothing,
 }
 
@@ -56,7 +56,7 @@ enum Change {
     Remove { name: Arc<str>, node: Node },
 }
 
-/// A pending change as it is told to people.
+/// A pending directory change with full paths, for reporting.
 #[derive(Debug)]
 pub(super) enum PendingName {
     Added(PathBuf),
@@ -95,7 +95,7 @@ impl Tree {
     pub(super) fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         let ((from_dir, from), (dir, to)) = (self.split(from)?, self.split(to)?);
         if from_dir != dir {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "a file is renamed within its directory"));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "cannot rename a file into another directory"));
         }
         let live = &self.dirs[&dir].live;
         let node = *live.get(from).ok_or(io::ErrorKind::NotFound)?;
@@ -148,7 +148,8 @@ impl Tree {
         Ok(())
     }
 
-    /// Removes all that is in a directory, one by one, as a program would: a crash may spare some of it.
+    /// Removes a directory's entries recursively and one at a time, as an application would, so a crash may keep some
+    /// of them.
     fn empty(&mut self, dir: DirId) {
         for (name, node) in self.dirs[&dir].live.as_ref().clone() {
             if let Node::Dir(below) = node {
@@ -177,12 +178,12 @@ impl Tree {
         Ok(())
     }
 
-    /// How many changes of a directory are pending.
+    /// Returns the number of pending changes in the directory at `path`.
     pub(super) fn pending_count(&self, path: &Path) -> io::Result<usize> {
         Ok(self.dirs[&self.dir(path)?].pending.len())
     }
 
-    /// All files that have a name, in the order of their paths.
+    /// Returns all files that have a live directory entry, sorted by path.
     pub(super) fn live_files(&self) -> Vec<(PathBuf, Arc<Inode>)> {
         let mut found = Vec::new();
         self.find_live_files(ROOT, Path::new("/"), &mut found);
@@ -199,22 +200,22 @@ impl Tree {
         }
     }
 
-    /// The space that all files with a name take.
+    /// Returns the total space used by the files that have a live directory entry.
     pub(super) fn used_bytes(&self) -> u64 {
         self.live_files().iter().map(|(_, inode)| inode.content.lock().used_bytes()).sum()
     }
 
-    /// Every file that has a name, or may have one after a crash, in the order of their numbers.
+    /// Returns every file that has a directory entry or may have one after a crash, in ID order.
     pub(super) fn files(&self) -> impl ExactSizeIterator<Item = &Arc<Inode>> {
         self.files.values()
     }
 
-    /// How many name changes are pending in all.
+    /// Returns the number of pending changes in all directories.
     pub(super) fn pending_total(&self) -> usize {
         self.dirs.values().map(|dir| dir.pending.len()).sum()
     }
 
-    /// All pending name changes, directory by directory, in the order in which they were made.
+    /// Returns all pending directory changes, grouped by directory and in the order in which they were made.
     pub(super) fn pending_names(&self) -> Vec<PendingName> {
         let paths = self.all_paths();
         let describe = |(id, dir): (&DirId, &Dir)| {
@@ -229,7 +230,7 @@ impl Tree {
         self.dirs.iter().flat_map(describe).collect()
     }
 
-    /// A path for every directory and file that has one or had one: the live one if there is one.
+    /// Returns a path for the ID of every directory and file: its live path if it has one, or else a former path.
     pub(super) fn all_paths(&self) -> BTreeMap<u64, PathBuf> {
         let mut paths = BTreeMap::from([(ROOT, PathBuf::from("/"))]);
         let mut open = vec![ROOT];
@@ -248,8 +249,8 @@ impl Tree {
         paths
     }
 
-    /// The tree after a power loss that spared these of the pending name changes (in the order of
-    /// [`pending_names`](Self::pending_names)), with the content that `content` finds for each file.
+    /// Returns the tree after a power loss. `kept_names` says which directory changes survive, in the order of
+    /// [`pending_names`](Self::pending_names). `content` computes the content of each surviving file.
     pub(super) fn after_crash(&self, kept_names: &[bool], mut content: impl FnMut(&Inode) -> Content) -> Self {
         let mut kept = kept_names.iter();
         let mut names: BTreeMap<DirId, Names> = BTreeMap::new();
@@ -278,17 +279,17 @@ impl Tree {
         after
     }
 
-    /// The same tree in another machine, with all that is pending.
+    /// Returns an independent copy of the tree, including its pending changes, for a forked machine.
     pub(super) fn twin(&self) -> Self {
         let twin = |(id, inode): (&FileId, &Arc<Inode>)| (*id, Arc::new(Inode::new(*id, inode.content.lock().twin())));
         let files = self.files.iter().map(twin).collect();
         Self { dirs: self.dirs.clone(), files, next_id: self.next_id, names: self.names }
     }
 
-    /// The directory in which a path lies, and its last name.
+    /// Splits a path into the ID of its parent directory and its final component.
     fn split<'a>(&self, path: &'a Path) -> io::Result<(DirId, &'a str)> {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the path has no name in it"));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the path has no file name"));
         };
         Ok((self.dir(parent)?, name.to_str().ok_or(io::ErrorKind::InvalidInput)?))
     }
@@ -323,7 +324,7 @@ impl Tree {
         }
     }
 
-    /// Forgets what no crash can bring back. Who has the file open keeps it.
+    /// Drops a file or directory that no crash can restore. Open handles keep a dropped file alive.
     fn forget(&mut self, node: Node) {
         match node {
             Node::File(id) => drop(self.files.remove(&id)),
@@ -338,14 +339,14 @@ impl Tree {
 }
 
 impl Change {
-    /// Changes a map of names. The changes before this one may not have been applied: a crash keeps any of them.
+    /// Applies this change to a directory's entries. Earlier changes may be missing, because a crash keeps any subset.
     fn apply(&self, names: &mut BTreeMap<Arc<str>, Node>) {
         match self {
             Self::Add { name, node } => {
                 names.insert(Arc::clone(name), *node);
             }
             Self::Rename { to, node, .. } => {
-                // Wherever it is: a file has one name, also if an earlier rename of it was lost.
+                // Remove the file under any name: it must have only one, even if an earlier rename was lost.
                 names.retain(|_, other| other != node);
                 names.insert(Arc::clone(to), *node);
             }
@@ -357,7 +358,7 @@ impl Change {
         }
     }
 
-    /// What has no name any more once this change is durable.
+    /// Returns the file or directory that loses its entry once this change is durable.
     fn displaced(&self) -> Option<Node> {
         match self {
             Self::Add { .. } => None,
@@ -366,7 +367,7 @@ impl Change {
         }
     }
 
-    /// What is changed, and the name that it has or had.
+    /// Returns the changed file or directory, with its new name, or its former name if it was removed.
     fn target(&self) -> (&Arc<str>, Node) {
         match self {
             Self::Add { name, node } | Self::Remove { name, node } => (name, *node),
@@ -383,7 +384,7 @@ impl Node {
         }
     }
 
-    /// Files and directories are numbered together.
+    /// Returns the node's ID. Files and directories share one ID space, so the ID is unique.
     fn key(self) -> u64 {
         match self {
             Self::Dir(id) | Self::File(id) => id,
@@ -391,7 +392,8 @@ impl Node {
     }
 }
 
-/// The names on a path, from the root. There is no current directory: a relative path begins at the root too.
+/// Returns the components of a path, from the root. There is no working directory, so relative paths also start at the
+/// root.
 fn names_of(path: &Path) -> impl Iterator<Item = io::Result<&str>> {
     path.components().filter_map(|component| match component {
         Component::Normal(name) => Some(name.to_str().ok_or_else(|| io::ErrorKind::InvalidInput.into())),
