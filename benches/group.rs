@@ -1,22 +1,24 @@
-//! How long a group takes to come to rest: 100 members and 1,000 partitions, from the joining of one more member until
-//! everybody has its share and knows. By assignor, and by topic: one of 1,000 partitions, or 100 of 10.
+//! Rebalance time of a consumer group with 100 members and 1,000 partitions, from the join of one more member until
+//! every member has received its assignment. Each assignor runs with one topic of 1,000 partitions and with 100 topics
+//! of 10.
 //!
 //! ```text
 //! cargo bench --bench group
 //! ```
 //! # Method
-//! - The coordinator by itself: its files are compiled into this program, since they know no I/O, no locks and no
-//!   threads. What is measured is what a rebalance costs in computing; a consumer adds its own time between two polls.
-//! - `rebalance`: 100 members have polled until the group was stable. Within the time: one more joins; then all take
-//!   turns, in each of which a member releases what it was told to and polls, until the group is stable again. Every
-//!   partition has one owner then, which is looked at outside the time.
-//! - `join_all`: 100 members join one after the other, then take turns. Each join shares out everything anew.
-//! - `quiet_poll`: 1,000 polls of a member for which nothing has changed.
-//! - `share_out`: the assignor alone, for 101 members of which 100 have their shares.
-//! - `share_out_uneven`: sticky alone, at its worst: 100 topics of 10, each member subscribes to another half of them,
-//!   and a tenth of the members hold everything.
+//! - Only the group state machine is measured. Its source files use no I/O, locks or threads, and are compiled into
+//!   this program. The result is the CPU cost of a rebalance; a real consumer adds the time between its polls.
+//! - `rebalance`: starts from a stable group of 100 members. In the timed section one more member joins. Then the
+//!   members take turns releasing their revoked partitions and polling, until the group is stable again. A check
+//!   outside the timed section verifies that every partition has exactly one owner.
+//! - `join_all`: 100 members join one after another, then poll until the group is stable. Each join recomputes the
+//!   whole assignment.
+//! - `quiet_poll`: 1,000 polls by a member whose assignment has not changed.
+//! - `share_out`: only the assignor, for 101 members of which 100 already have an assignment.
+//! - `share_out_uneven`: only the sticky assignor, in its worst case. There are 100 topics of 10 partitions, each
+//!   member subscribes to a different half of the topics, and a tenth of the members own all partitions.
 
-#![allow(dead_code, unused_imports, unreachable_pub, reason = "not everything of these files is used here")]
+#![allow(dead_code, unused_imports, unreachable_pub, reason = "only part of the included source files is used")]
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -89,7 +91,7 @@ const CASES: [Case; 8] = {
 impl Case {
     fn shapes(self) -> Topics {
         let shape = |at: u32| {
-            let name = TopicName::new(&format!("topic-{at:03}")).expect("a good name");
+            let name = TopicName::new(&format!("topic-{at:03}")).expect("a valid name");
             (TopicId(at.into()), TopicShape { name, partitions: PARTITIONS / self.topics })
         };
         (0..self.topics).map(shape).collect()
@@ -120,17 +122,17 @@ struct Group {
     coordinator: Coordinator,
     shapes: Topics,
     case: Case,
-    /// Each with what it has been told to give up.
+    /// Each member, with the partitions that its last poll revoked.
     members: Vec<(MemberId, Vec<TopicIdPartition>)>,
 }
 
 impl Group {
     fn join(&mut self) {
-        let id = self.coordinator.join(NOW, self.case.spec(), &self.shapes).expect("all agree");
+        let id = self.coordinator.join(NOW, self.case.spec(), &self.shapes).expect("all members use the same assignor");
         self.members.push((id, Vec::new()));
     }
 
-    /// Returns the number of rounds.
+    /// Polls all members in turn until the group is stable, and returns the number of rounds.
     fn settle(&mut self) -> usize {
         let mut rounds = 0;
         while self.coordinator.state() != GroupState::Stable {
@@ -141,7 +143,7 @@ impl Group {
                 *told = self.coordinator.poll(NOW, *id).expect("a member").revoke;
             }
             rounds += 1;
-            assert!(rounds <= 4, "the group does not come to rest");
+            assert!(rounds <= 4, "the group is not stable after 4 rounds");
         }
         rounds
     }
@@ -151,12 +153,12 @@ impl Group {
     }
 }
 
-/// Behind the clock: what a sample returns is dropped after it.
+/// Checks the assignment outside the timed section: divan drops a sample's return value after it stops the clock.
 impl Drop for Group {
     fn drop(&mut self) {
         let all: Vec<_> = self.owned().concat();
         let distinct: BTreeSet<_> = all.iter().collect();
-        assert_eq!((all.len(), distinct.len()), (PARTITIONS as usize, PARTITIONS as usize), "each has one owner");
+        assert_eq!((all.len(), distinct.len()), (PARTITIONS as usize, PARTITIONS as usize), "one owner per partition");
     }
 }
 
@@ -201,7 +203,7 @@ fn share_out(bencher: Bencher, case: Case) {
 fn share_out_uneven(bencher: Bencher) {
     let case = Case { assignor: Assignor::Sticky, topics: 100 };
     let shapes = case.shapes();
-    // Knuth's multiplicative hash: halves without a pattern, the same in every run.
+    // Knuth's multiplicative hash selects a pseudo-random half of the topics, the same in every run.
     let is_chosen = |member: u32, topic: u32| (member * 1_000 + topic).wrapping_mul(2_654_435_761) >> 31 == 1;
     let mut subscriptions: Vec<BTreeSet<TopicId>> = (0..MEMBERS as u32)
         .map(|member| (0..case.topics).filter(|topic| is_chosen(member, *topic)).map(|at| TopicId(at.into())).collect())
@@ -216,6 +218,6 @@ fn share_out_uneven(bencher: Bencher) {
     let claim = |((held, topics), id)| Claim { id: MemberId(id), instance: None, topics, held, meant: Vec::new() };
     let claims: Vec<_> = claims.map(claim).collect();
     let shares = assign(case.assignor, &claims, &shapes);
-    assert!(shares.iter().all(|share| (9..=11).contains(&share.len())), "there is enough choice to be nearly even");
+    assert!(shares.iter().all(|share| (9..=11).contains(&share.len())), "the assignment should be nearly even");
     bencher.bench_local(|| assign(case.assignor, &claims, &shapes));
 }

@@ -1,8 +1,8 @@
-//! What the fuzz targets run: each takes any bytes, and panics where something does not hold that must.
+//! The fuzz targets. Each accepts arbitrary bytes and panics if an invariant is violated.
 //!
-//! The bytes are instructions more often than they are what a stranger sends: how to build something that is nearly
-//! right, and where to damage it. So also a short run without a guide gets behind the first check. `fuzz/README.md` tells
-//! how they are run.
+//! Most inputs are not used as raw data. They are interpreted as instructions for building a nearly valid value and
+//! corrupting parts of it. As a result, even a short run without coverage guidance gets past the first validation step.
+//! `fuzz/README.md` explains how to run the targets.
 
 use std::future::{Future, ready};
 use std::net::SocketAddr;
@@ -35,33 +35,36 @@ use crate::net::security::auth_state::Standing;
 use crate::platform::fs::Simulated;
 use crate::platform::time::Clock;
 
-/// A target's name, and what it does with an input.
+/// The name of a fuzz target and the function that runs one input.
 pub type Target = (&'static str, fn(&[u8]));
 
-/// All of them.
+/// All fuzz targets.
 pub const TARGETS: [Target; 4] = [("frame", frame), ("request", request), ("batch", batch), ("inflate", inflate)];
 
 // ── Frames ──
 
-/// However a stream is cut, the same requests come out of it, and then the same refusal.
+/// Checks that request framing yields the same requests and the same error, however the byte stream is split into
+/// reads.
 pub fn frame(mut input: &[u8]) {
     let count = usize::from(byte(&mut input) % 8);
     let cuts = run(&mut input, count);
     let mut stream = Vec::new();
     while !input.is_empty() {
-        // Most pieces are frames; the others may be anything, a length that lies for example.
+        // Pieces with the high bit clear get a correct length prefix. The others are raw bytes, which may contain a
+        // wrong length.
         let len = byte(&mut input);
         let piece = run(&mut input, usize::from(len & 0x7f));
         if len < 0x80 {
-            stream.extend(u32::try_from(piece.len()).expect("it is short").to_be_bytes());
+            stream.extend(u32::try_from(piece.len()).expect("a piece is at most 127 bytes").to_be_bytes());
         }
         stream.extend(piece);
     }
     let whole = received(&stream, &[]);
-    assert_eq!(received(&stream, cuts), whole, "cut by {cuts:?}");
+    assert_eq!(received(&stream, cuts), whole, "split into reads of {cuts:?}");
 }
 
-/// What comes out of a connection, with its refusal, if the bytes come in pieces of these lengths.
+/// Feeds `stream` to a connection in reads of the lengths in `cuts`. Returns the decoded requests and the error, if
+/// any.
 fn received(mut stream: &[u8], cuts: &[u8]) -> (Vec<String>, Option<Refusal>) {
     const FRAME_MAX: usize = 100;
     let (mut connection, mut found, mut come) = (Connection::new(FRAME_MAX), Vec::new(), 0);
@@ -87,12 +90,14 @@ fn received(mut stream: &[u8], cuts: &[u8]) -> (Vec<String>, Option<Refusal>) {
 
 // ── Requests ──
 
-/// Two clients ask a small broker, one request after the other: of what they know of it, or any bytes. Each answer can
-/// be read by a client, and in the end the broker can be read by a program.
+/// Sends a sequence of requests from two clients to a small broker. A request is either raw bytes, or is generated from
+/// names and IDs that the clients have seen.
+///
+/// Checks that every response can be decoded, and that a consumer can read every topic afterwards.
 pub fn request(mut input: &[u8]) {
     let clock = Clock::manual(Timestamp(1_000_000));
     let broker = Broker::builder().fs(Simulated::memory()).data_dir("/data").min_free_bytes(0).clock(clock.clone());
-    let broker = broker.max_topics(20).open().expect("it is in memory");
+    let broker = broker.max_topics(20).open().expect("open the broker");
     let mut known = known(&broker);
     let limits = Limits { request_bytes: 1 << 20, fetch_bytes: 1 << 20, ..Limits::default() };
     let port = Arc::new(PortSettings { limits, ..PortSettings::default() });
@@ -108,7 +113,7 @@ pub fn request(mut input: &[u8]) {
         let bytes = run(&mut input, len);
         let (is_raw, peer) = (how & 0x80 != 0, &peers[usize::from(how >> 6 & 1)]);
         let api_version = versions.start() + i16::from(how & 0x3f) % (versions.end() - versions.start() + 1);
-        // Produce tells of versions that have no requests any more.
+        // Produce advertises versions 0 to 2, but has no request schema for them.
         let body = if is_raw || (*key, api_version) < (0, 3) {
             bytes.to_vec()
         } else {
@@ -117,7 +122,7 @@ pub fn request(mut input: &[u8]) {
         let header = RequestHeader { api_key: *key, api_version, correlation_id: 7, client_id: None };
         let session = Session::new(Arc::clone(&served_broker), Arc::clone(&port), Arc::clone(peer), "fuzzing".into());
         let mut reader = Reader::new(&body);
-        // One that waits for somebody else is left: its client has gone.
+        // A request that would block on another client is dropped, as if its client had disconnected.
         let answered = now(answer(&session, &header, &mut reader));
         if let Some(Ok(Some(pieces))) = answered {
             fuzz_client::learn(*key, api_version, &pieces, &mut known);
@@ -126,24 +131,24 @@ pub fn request(mut input: &[u8]) {
     for name in broker.topics() {
         let Ok(topic) = broker.topic(name.as_str()).open() else { continue };
         let mut consumer = topic.consumer(Start::Earliest).build().expect("a consumer");
-        while let Some(batch) = consumer.poll(Duration::ZERO).expect("what was stored can be read") {
+        while let Some(batch) = consumer.poll(Duration::ZERO).expect("stored records are readable") {
             assert!(batch.iter().count() > 0);
         }
     }
-    broker.housekeep().expect("a pass");
+    broker.housekeep().expect("run maintenance");
 }
 
-/// Two topics and what is said about them.
+/// Creates two topics, and returns the names, IDs and values from which requests are generated.
 fn known(broker: &Broker) -> Known {
     let compact = TopicConfig { cleanup_policy: CleanupPolicy::Compact, ..TopicConfig::default() };
     let topics = [broker.topic("t").partitions(2).create(), broker.topic("c").config(compact).create()];
     let ids = topics.map(|topic| topic.expect("created").id().0.to_be_bytes()).to_vec();
-    // The first of each are what small numbers pick, and those are most.
+    // Small numbers are the most common input and select the first entries, so the most useful entries come first.
     let words = ["t", "g", "tx", "consumer", "range", "", "c", "retention.ms", "cleanup.policy", "1", "uniform"];
     let plain = fuzz_client::batch(ProducerStamp::NONE, false);
     let mut bytes = vec![
         plain.clone(),
-        // What a member of a group says that wants `t`, and what its leader gives it.
+        // A consumer group subscription to topic `t`, followed by an assignment of partition 0 of `t`.
         b"\0\x01\0\0\0\x01\0\x01t\xff\xff\xff\xff\0\0\0\0".to_vec(),
         b"\0\0\0\0\0\x01\0\x01t\0\0\0\x01\0\0\0\0\xff\xff\xff\xff".to_vec(),
     ];
@@ -152,7 +157,7 @@ fn known(broker: &Broker) -> Known {
     Known { words: words.map(String::from).to_vec(), bytes, numbers, ids }
 }
 
-/// No sockets and no threads; time passes as soon as somebody waits for it.
+/// An executor without sockets or threads. Sleeping advances the manual clock and returns immediately.
 struct Simulation(Clock);
 
 impl Host for Simulation {
@@ -180,7 +185,8 @@ fn now<F: Future>(future: F) -> Option<F::Output> {
 
 // ── Batches ──
 
-/// A stranger's batch is refused, or a consumer reads of it what was found when it was checked.
+/// Checks that an untrusted batch is either rejected, or is read back with the record count and maximum timestamp that
+/// validation reported.
 pub fn batch(mut input: &[u8]) {
     let how = byte(&mut input);
     let changes = run(&mut input, 3 * usize::from(how & 3));
@@ -195,7 +201,7 @@ pub fn batch(mut input: &[u8]) {
             if time & 1 == 0 {
                 record = record.key(&input[..input.len().min(3)]).header("h", "x");
             }
-            batch.push(&record, Timestamp(time.into())).expect("it fits");
+            batch.push(&record, Timestamp(time.into())).expect("the record fits");
         }
         let plain = batch.take();
         match CODECS.get(usize::from(codec)) {
@@ -207,24 +213,24 @@ pub fn batch(mut input: &[u8]) {
     if how & 8 == 0 {
         bytes = with_sums(bytes);
     }
-    // What lies in a log is read like this.
+    // Parse the batch in the way that the log's read path does.
     if let Ok(view) = BatchView::parse(&bytes) {
         let _ = view.verify();
         view.records().for_each(drop);
     }
     let Ok(checked) = validate::check(&mut bytes, &mut { usize::MAX }) else { return };
-    let broker = Broker::in_memory().expect("it is in memory");
+    let broker = Broker::in_memory().expect("open the broker");
     let topic = broker.topic("t").create().expect("created");
-    let partition = topic.partition(0).expect("it has one");
+    let partition = topic.partition(0).expect("partition 0 exists");
     let appending = Appending { bytes: &mut bytes, count: checked.count, max_timestamp: checked.max_timestamp };
-    // A producer may be refused for its sequence.
+    // The append may be rejected because of the batch's producer sequence number.
     if partition.append(appending).is_err() {
         return;
     }
     topic.producer().expect("a producer").send(Record::new("behind")).expect("sent");
     let mut consumer = topic.consumer(Start::Earliest).build().expect("a consumer");
     let (mut next, mut latest) = (0, Timestamp(i64::MIN));
-    while let Some(batch) = consumer.poll(Duration::ZERO).expect("what was checked can be read") {
+    while let Some(batch) = consumer.poll(Duration::ZERO).expect("a validated batch is readable") {
         for record in &batch {
             assert_eq!(record.offset(), next);
             next += 1;
@@ -236,7 +242,7 @@ pub fn batch(mut input: &[u8]) {
     assert_eq!((next, latest), (u64::from(checked.count) + 1, checked.max_timestamp));
 }
 
-/// Puts bytes where they do not belong: two that say where, and one that goes there.
+/// Overwrites single bytes. Each three bytes of `changes` hold a big-endian position and the new value.
 fn damage(bytes: &mut [u8], changes: &[u8]) {
     for change in changes.chunks_exact(3) {
         let at = usize::from(u16::from_be_bytes([change[0], change[1]]));
@@ -247,10 +253,10 @@ fn damage(bytes: &mut [u8], changes: &[u8]) {
     }
 }
 
-/// The batch with its length and CRC right, if it is long enough to have them.
+/// Corrects the length and CRC fields of `batch`, if it is long enough to have a header.
 fn with_sums(mut batch: Vec<u8>) -> Vec<u8> {
     if batch.len() >= HEADER_LEN {
-        let length = i32::try_from(batch.len() - LENGTH_EXCLUDES).expect("an input is short");
+        let length = i32::try_from(batch.len() - LENGTH_EXCLUDES).expect("a fuzz input is shorter than 2 GiB");
         put_field(&mut batch, BATCH_LENGTH_AT, length.to_be_bytes());
         let crc = crc_of(&batch);
         put_field(&mut batch, CRC_AT, crc.to_be_bytes());
@@ -260,7 +266,7 @@ fn with_sums(mut batch: Vec<u8>) -> Vec<u8> {
 
 // ── Compressed records ──
 
-/// What a codec has packed comes out as it was; of anything else comes an error, or no more than is allowed.
+/// Checks that compressed data round-trips, and that any other input either fails or stays within the size limit.
 pub fn inflate(mut input: &[u8]) {
     let how = byte(&mut input);
     let changes = run(&mut input, 3 * usize::from(how >> 2 & 3));
@@ -269,30 +275,30 @@ pub fn inflate(mut input: &[u8]) {
     let mut packed = if is_raw { input.to_vec() } else { pack_bytes(input, codec) };
     damage(&mut packed, changes);
     let mut head = BatchBuilder::new();
-    head.push(&Record::new(""), Timestamp(0)).expect("it fits");
+    head.push(&Record::new(""), Timestamp(0)).expect("the record fits");
     let bytes = around(&head.take(), codec, &packed);
-    let batch = BatchView::parse(&bytes).expect("its header is good");
+    let batch = BatchView::parse(&bytes).expect("the header is valid");
     let inflated = compression::inflate(&batch);
     if let Ok(inflated) = &inflated {
-        assert!(inflated.len() <= HEADER_LEN + (64 << 20), "{} bytes came out", inflated.len());
-        let plain = BatchView::parse(inflated).expect("a batch comes out");
-        plain.verify().expect("its sum is right");
+        assert!(inflated.len() <= HEADER_LEN + (64 << 20), "decompressed to {} bytes", inflated.len());
+        let plain = BatchView::parse(inflated).expect("the output is a valid batch");
+        plain.verify().expect("the CRC is valid");
         assert_eq!(plain.header().compression(), Compression::None);
         plain.records().for_each(drop);
     }
     if !is_raw && changes.is_empty() {
-        assert_eq!(inflated.expect("it was packed well")[HEADER_LEN..], *input, "{codec:?}");
+        assert_eq!(inflated.expect("intact data decompresses")[HEADER_LEN..], *input, "{codec:?}");
     }
 }
 
-// ── Instructions ──
+// ── Reading the input ──
 
-/// The next byte, or 0 behind the last.
+/// Consumes the next byte of `input`. Returns 0 if the input is exhausted.
 fn byte(input: &mut &[u8]) -> u8 {
     input.split_off_first().copied().unwrap_or(0)
 }
 
-/// The next bytes, as many as there are.
+/// Consumes the next `len` bytes of `input`, or all remaining bytes if there are fewer.
 fn run<'a>(input: &mut &'a [u8], len: usize) -> &'a [u8] {
     input.split_off(..len.min(input.len())).unwrap_or_default()
 }

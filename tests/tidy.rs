@@ -1,9 +1,9 @@
-//! Tidy: those rules of the house that a machine can check, read off the tree itself.
+//! Checks the source tree against the project conventions that can be verified mechanically.
 //!
-//! What fails here in the field is nothing at once, and everything later: an upward import that makes two layers
-//! one, an ordering whose partner nobody knows any more, a rule of the format that no test pins. Each check is a
-//! function from a tree to its findings; the tests at the top run it on this tree, those in `planted` on small trees
-//! with a fault in them, so that a check which has gone blind is red as well.
+//! Examples are the order of the layers, the comment at each atomic access, and a test for each rule of the file
+//! format. Each check is a function from a tree to a list of findings. The tests in this file run the checks on this
+//! repository. The tests in `planted` run them on small trees with deliberate violations, so a check that stops
+//! detecting anything also fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,32 +17,34 @@ mod tree;
 use rust::{has_word, inline_modules, is_word, references, resolve, tokens};
 use tree::{Declared, Finding, Source, Tree, finding};
 
-/// Where the keyword may stand.
-const UNSAFE_HOMES: [&str; 2] = ["src/ring/", "src/storage/mmap.rs"];
+/// Path prefixes of the files that may use `unsafe`.
+const UNSAFE_PATHS: [&str; 2] = ["src/ring/", "src/storage/mmap.rs"];
 
 /// Maximum length of a file in `src`. Comment lines in Rust files do not count, so the limit never favours a short comment.
 const SOURCE_LINES_MAX: usize = 850;
 
-/// What the platform offers, and the files through which it is to be had. Files, clocks and sockets have their doors
-/// in clippy.toml; these are here because `crate::platform::sync` re-exports the very types that are refused elsewhere.
-const DOORS: [(&[&str], &[&str], &str); 4] = [
-    // A `Clock` and a file's words lie outside every model and must stay plain memory under loom.
+/// Restricted imports, as (import prefix, files that may use it, message for a violation).
+///
+/// clippy.toml restricts files, clocks and sockets. It cannot restrict atomics and locks, because
+/// `crate::platform::sync` re-exports the same types that are forbidden elsewhere.
+const RESTRICTED_IMPORTS: [(&[&str], &[&str], &str); 4] = [
+    // The atomics of a `Clock` and of file contents are not part of any loom model, so they must stay `std` atomics.
     (
         &["std", "sync", "atomic"],
         &["src/platform/sync.rs", "src/platform/time.rs", "src/platform/fs/", "src/storage/mmap.rs"],
-        "atomics come through crate::platform::sync",
+        "import atomics from crate::platform::sync",
     ),
-    (&["core", "sync", "atomic"], &["src/platform/sync.rs"], "atomics come through crate::platform::sync"),
-    (&["parking_lot"], &["src/platform/sync.rs", "src/platform/fs/"], "locks come through crate::platform::sync"),
-    (&["loom"], &["src/platform/sync.rs"], "loom comes through crate::platform::sync"),
+    (&["core", "sync", "atomic"], &["src/platform/sync.rs"], "import atomics from crate::platform::sync"),
+    (&["parking_lot"], &["src/platform/sync.rs", "src/platform/fs/"], "import locks from crate::platform::sync"),
+    (&["loom"], &["src/platform/sync.rs"], "import loom types from crate::platform::sync"),
 ];
 
-/// std's locks, which poison.
+/// Locks of `std`, which are forbidden because a panic poisons them.
 const STD_LOCKS: [&str; 3] = ["Mutex", "RwLock", "Condvar"];
 
 const ORDERINGS: [&str; 5] = ["Relaxed", "Acquire", "Release", "AcqRel", "SeqCst"];
 
-/// Words of unfinished work, and where some machine keeps its files. Put together from halves: this file is read too.
+/// Markers of unfinished work. The markers and the paths below are split in two so that this file passes its own check.
 const UNWANTED_WORDS: [&str; 5] = [
     concat!("TO", "DO"),
     concat!("FIX", "ME"),
@@ -58,10 +60,10 @@ const MACHINE_PATHS: [&str; 5] = [
     concat!("C:", "\\Us"),
 ];
 
-// ── The checks on this tree ──
+// ── Tests on this repository ──
 
 #[test]
-fn a_module_uses_only_modules_above_it_and_names_the_owner() {
+fn imports_follow_layer_order_and_avoid_reexports() {
     expect_none(&layers(Tree::of_this_crate()));
 }
 
@@ -71,37 +73,37 @@ fn every_source_file_is_a_declared_module() {
 }
 
 #[test]
-fn every_rust_file_says_first_what_it_is_for() {
+fn every_rust_file_starts_with_a_module_doc() {
     expect_none(&purposes(Tree::of_this_crate()));
 }
 
 #[test]
-fn unsafe_code_stands_only_in_the_ring_and_in_the_map() {
-    expect_none(&unsafe_homes(Tree::of_this_crate()));
+fn unsafe_is_confined_to_ring_and_mmap() {
+    expect_none(&misplaced_unsafe(Tree::of_this_crate()));
 }
 
 #[test]
-fn every_rule_of_the_format_is_kept_by_code_and_pinned_by_a_test() {
+fn every_format_rule_is_cited_by_code_and_test() {
     expect_none(&format_rules(Tree::of_this_crate()));
 }
 
 #[test]
-fn every_atomic_access_names_its_partner() {
+fn every_atomic_access_documents_its_ordering() {
     expect_none(&orderings(Tree::of_this_crate()));
 }
 
 #[test]
-fn atomics_and_locks_come_through_their_door() {
-    expect_none(&doors(Tree::of_this_crate()));
+fn atomics_and_locks_are_imported_from_platform_sync() {
+    expect_none(&restricted_imports(Tree::of_this_crate()));
 }
 
 #[test]
-fn nothing_is_left_unfinished_and_nothing_names_a_machine() {
+fn no_unfinished_work_markers_or_local_paths() {
     expect_none(&unwanted_words(Tree::of_this_crate()));
 }
 
 #[test]
-fn no_source_file_is_too_long_to_be_read() {
+fn source_files_stay_within_the_length_limit() {
     expect_none(&lengths(Tree::of_this_crate()));
 }
 
@@ -111,16 +113,16 @@ fn source_files_follow_the_directory_conventions() {
 }
 
 #[test]
-fn the_readme_shows_how_to_try_it_and_how_to_test_it() {
+fn readme_has_run_and_test_commands() {
     expect_none(&readme(Tree::of_this_crate()));
 }
 
 #[test]
-fn lock_file_and_licences_are_there_and_the_crate_is_no_workspace() {
+fn package_has_lock_file_licences_and_no_workspace() {
     expect_none(&package(Tree::of_this_crate()));
 }
 
-/// Fails with all findings, one a line, as `file:line: message`.
+/// Panics if there are any findings, and lists each on its own line as `file:line: message`.
 #[track_caller]
 fn expect_none(findings: &[Finding]) {
     let lines: Vec<String> = findings.iter().map(Finding::to_string).collect();
@@ -129,7 +131,10 @@ fn expect_none(findings: &[Finding]) {
 
 // ── The checks ──
 
-/// A path may lead to a module declared above, never to one below, and never over a facade that re-exports it.
+/// Finds imports that violate the layer order.
+///
+/// A module may use only the siblings that are declared before it. It must name the module that defines an item, not a
+/// re-export in a parent module.
 fn layers(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (path, source, module) in tree.modules() {
@@ -139,7 +144,7 @@ fn layers(tree: &Tree) -> Vec<Finding> {
             let around = inline.iter().filter(|m| (m.first_line..=m.last_line).contains(&reference.line));
             let from: Vec<String> = module.iter().cloned().chain(around.map(|m| m.name.clone())).collect();
             let to = resolve(&from, &reference.path);
-            // The place where the two ways part: the parent decides about the order of its children.
+            // Find the closest common ancestor. Its `mod` lines define the order of its children.
             let shared = from.iter().zip(&to).take_while(|(a, b)| a == b).count();
             let (Some(user), Some(used)) = (from.get(shared), to.get(shared)) else { continue };
             let parent = &from[..shared];
@@ -148,28 +153,28 @@ fn layers(tree: &Tree) -> Vec<Finding> {
             let place = |name: &str| declared.iter().position(|module| module.name == name);
             let written = reference.path.join("::");
             match (place(user), place(used)) {
-                // Not a file of its own, such as a `mod tests`.
+                // The importing module is inline, such as a `mod tests`, and has no position in the order.
                 (None, _) => {}
-                // Tests may use what is there for tests only.
+                // Test code may use test-only modules in any order.
                 (_, Some(used_at)) if declared[used_at].is_test && source.is_test[reference.line - 1] => {}
                 (Some(user_at), Some(used_at)) if used_at > user_at => findings.push(finding(
                     path,
                     reference.line,
-                    format!("`{written}` is upward: `{user}` stands above `{used}`"),
+                    format!("`{written}` violates the layer order: `{user}` is declared before `{used}`"),
                 )),
                 (Some(_), Some(_)) => {}
                 (Some(_), None) if parent.is_empty() => findings.push(finding(
                     path,
                     reference.line,
-                    format!("`{written}` goes over the facade: name the module that owns it"),
+                    format!("`{written}` uses a re-export; import it from its own module"),
                 )),
                 (Some(_), None) => {
                     let owner = reexports(parent_file, &declared).remove(used.as_str());
                     if let Some(owner) = owner {
-                        let message = format!("`{written}` goes over the facade: it is `super::{owner}::{used}`");
+                        let message = format!("`{written}` uses a re-export; import `super::{owner}::{used}`");
                         findings.push(finding(path, reference.line, message));
                     } else if used == "*" && !source.is_test[reference.line - 1] {
-                        let message = format!("`{written}` hides what is used: name it");
+                        let message = format!("`{written}` is a glob import; import each item by name");
                         findings.push(finding(path, reference.line, message));
                     }
                 }
@@ -179,7 +184,7 @@ fn layers(tree: &Tree) -> Vec<Finding> {
     findings
 }
 
-/// The names that a directory's mod.rs takes out of its children, each with the child.
+/// Maps each name that a `mod.rs` imports from a child module to the name of that child.
 fn reexports(file: &Source, children: &[Declared]) -> BTreeMap<String, String> {
     let tokens = tokens(&file.code);
     let roots: Vec<&str> = children.iter().map(|child| child.name.as_str()).collect();
@@ -204,37 +209,38 @@ fn undeclared_files(tree: &Tree) -> Vec<Finding> {
         let is_declared =
             tree.file_of(parent).is_some_and(|file| file.declared().iter().any(|declared| declared.name == *name));
         if !is_declared {
-            findings.push(finding(path, 1, format!("no file declares `mod {name}`: it is never compiled")));
+            findings.push(finding(path, 1, format!("no file declares `mod {name}`, so this file is never compiled")));
         }
     }
     findings
 }
 
+/// Finds Rust files that do not start with a module doc comment.
 fn purposes(tree: &Tree) -> Vec<Finding> {
     let files = tree.rust(&["src/", "tests/", "benches/", "examples/"]);
     let silent = files.filter(|(_, source)| !source.text.starts_with("//! "));
-    silent.map(|(path, _)| finding(path, 1, "does not begin with `//! ` and its purpose")).collect()
+    silent.map(|(path, _)| finding(path, 1, "does not start with a `//! ` comment")).collect()
 }
 
-fn unsafe_homes(tree: &Tree) -> Vec<Finding> {
+fn misplaced_unsafe(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (path, source) in tree.rust(&["src/", "tests/", "benches/", "examples/"]) {
-        // The comparison with other crates is a program of its own.
-        if path.starts_with("benches/compare/") || UNSAFE_HOMES.iter().any(|home| path.starts_with(home)) {
+        // The comparison benchmarks are separate packages.
+        if path.starts_with("benches/compare/") || UNSAFE_PATHS.iter().any(|prefix| path.starts_with(prefix)) {
             continue;
         }
         let keywords = tokens(&source.code).into_iter().filter(|token| token.text == "unsafe");
-        findings.extend(keywords.map(|token| finding(path, token.line, format!("`unsafe` outside {UNSAFE_HOMES:?}"))));
+        findings.extend(keywords.map(|token| finding(path, token.line, format!("`unsafe` outside {UNSAFE_PATHS:?}"))));
     }
     findings
 }
 
-/// Every rule that format.md defines is cited where it is kept and where it is tested; no other rule is cited.
+/// Checks that every rule in format.md is cited by both library code and a test, and that every cited rule is defined.
 fn format_rules(tree: &Tree) -> Vec<Finding> {
     const FORMAT: &str = "src/docs/format.md";
     let Some(format) = tree.get(FORMAT) else {
         let has_docs = tree.files.keys().any(|path| path.starts_with("src/docs/"));
-        let missing = finding(FORMAT, 1, "is missing, though src/docs is there");
+        let missing = finding(FORMAT, 1, "is missing, although src/docs exists");
         return if has_docs { vec![missing] } else { Vec::new() };
     };
     let mut findings = Vec::new();
@@ -244,7 +250,7 @@ fn format_rules(tree: &Tree) -> Vec<Finding> {
             continue;
         };
         if defined.insert(rule, index + 1).is_some() {
-            findings.push(finding(FORMAT, index + 1, format!("F-{rule} is defined a second time")));
+            findings.push(finding(FORMAT, index + 1, format!("F-{rule} is defined twice")));
         }
     }
     if defined.is_empty() {
@@ -256,7 +262,7 @@ fn format_rules(tree: &Tree) -> Vec<Finding> {
         if is_in_docs || !["src/", "tests/", "README.md", "ARCHITECTURE.md"].iter().any(|home| path.starts_with(home)) {
             continue;
         }
-        // The planted trees cite rules of their own.
+        // The test trees in `planted` cite made-up rules.
         if path.starts_with("tests/tidy") {
             continue;
         }
@@ -283,20 +289,22 @@ fn format_rules(tree: &Tree) -> Vec<Finding> {
     findings
 }
 
-/// The numbers of the rules that a line cites.
+/// Returns the numbers of the format rules that `line` cites.
 fn rules(line: &str) -> Vec<u32> {
     let cited = line.match_indices("F-").filter(|(at, _)| !line[..*at].ends_with(is_word));
     cited.filter_map(|(at, _)| first_rule(&line[at..])).collect()
 }
 
-/// The number of the rule with which `text` begins.
+/// Returns the rule number if `text` starts with a format rule citation.
 fn first_rule(text: &str) -> Option<u32> {
     let digits = text.strip_prefix("F-")?;
     digits[..digits.find(|c: char| !c.is_ascii_digit()).unwrap_or(digits.len())].parse().ok()
 }
 
-/// An ordering has a comment on its line, in its statement, or within the three lines above it, that names the
-/// ordering or says with what it pairs.
+/// Finds atomic orderings that have no explanatory comment.
+///
+/// The comment must name the ordering or contain the word "pairs". It must be within the statement, or within the three
+/// lines above the statement.
 fn orderings(tree: &Tree) -> Vec<Finding> {
     const LINES_ABOVE: usize = 3;
     let mut findings = Vec::new();
@@ -312,7 +320,7 @@ fn orderings(tree: &Tree) -> Vec<Finding> {
             let is_imported =
                 source.code[index].trim_start().trim_start_matches("pub").trim_start().starts_with("use ");
             if is_imported && (name == "*" || ORDERINGS.contains(&name.as_str())) {
-                findings.push(finding(path, index + 1, "orderings are named in full where they are used"));
+                findings.push(finding(path, index + 1, "do not import orderings; write `Ordering::…` at each use"));
                 continue;
             }
             if !ORDERINGS.contains(&name.as_str()) {
@@ -320,18 +328,23 @@ fn orderings(tree: &Tree) -> Vec<Finding> {
             }
             let is_end = |line: &String| line.trim_end().ends_with([';', '{', '}']);
             let start = source.code[..index].iter().rposition(is_end).map_or(0, |end| end + 1);
-            // A comment's own lines are white in the code and belong to no statement.
+            // Comment lines are blank in `code`. Skip them to find the first line of the statement.
             let start = (start..=index).find(|line| !source.code[*line].trim().is_empty()).unwrap_or(index);
             let near = source.comments[start.saturating_sub(LINES_ABOVE)..=index].join("\n");
             if !near.contains("pairs") && !has_word(&near, name) {
-                findings.push(finding(path, index + 1, format!("`Ordering::{name}` does not say with what it pairs")));
+                findings.push(finding(
+                    path,
+                    index + 1,
+                    format!("`Ordering::{name}` needs a comment on what it pairs with"),
+                ));
             }
         }
     }
     findings
 }
 
-fn doors(tree: &Tree) -> Vec<Finding> {
+/// Finds non-test code that imports atomics, locks or loom types without going through `crate::platform::sync`.
+fn restricted_imports(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (path, source) in tree.rust(&["src/"]) {
         for reference in references(&tokens(&source.code), &["std", "core", "parking_lot", "loom"]) {
@@ -346,13 +359,13 @@ fn doors(tree: &Tree) -> Vec<Finding> {
                 findings.push(finding(
                     path,
                     reference.line,
-                    format!("`{written}`: locks come through crate::platform::sync"),
+                    format!("`{written}`: import locks from crate::platform::sync"),
                 ));
             }
-            for (door, homes, message) in DOORS {
-                let is_behind =
-                    reference.path.len() >= door.len() && reference.path.iter().zip(door).all(|(a, b)| a == b);
-                if is_behind && !homes.iter().any(|home| path.starts_with(home)) {
+            for (prefix, allowed, message) in RESTRICTED_IMPORTS {
+                let is_restricted =
+                    reference.path.len() >= prefix.len() && reference.path.iter().zip(prefix).all(|(a, b)| a == b);
+                if is_restricted && !allowed.iter().any(|start| path.starts_with(start)) {
                     findings.push(finding(path, reference.line, format!("`{written}`: {message}")));
                 }
             }
@@ -363,15 +376,15 @@ fn doors(tree: &Tree) -> Vec<Finding> {
 
 fn unwanted_words(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
-    // Figures and names made by others are not ours to word.
+    // Data files and lock files are not written by hand, and may contain any word.
     let ours = tree.files.iter().filter(|(path, _)| !path.ends_with(".csv") && !path.ends_with("Cargo.lock"));
     for (path, source) in ours {
         for (index, line) in source.text.lines().enumerate() {
             let words = UNWANTED_WORDS.iter().filter(|word| has_word(line, word));
             let paths = MACHINE_PATHS.iter().filter(|start| has_word(line, start));
-            findings.extend(words.map(|word| finding(path, index + 1, format!("`{word}` is unfinished work"))));
+            findings.extend(words.map(|word| finding(path, index + 1, format!("`{word}` marks unfinished work"))));
             findings
-                .extend(paths.map(|start| finding(path, index + 1, format!("`{start}…` is a path of one machine"))));
+                .extend(paths.map(|start| finding(path, index + 1, format!("`{start}…` is a machine-specific path"))));
         }
     }
     findings
@@ -387,7 +400,7 @@ fn lengths(tree: &Tree) -> Vec<Finding> {
     long.map(|(path, lines)| finding(path, lines, format!("is longer than {SOURCE_LINES_MAX} lines"))).collect()
 }
 
-/// Checks that a directory's root is `mod.rs`, and that no `*_tests.rs` file lies among the sources.
+/// Checks that a directory's root module is `mod.rs`, and that `src` contains no `*_tests.rs` file.
 fn conventions(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (path, _) in tree.rust(&["src/"]) {
@@ -396,7 +409,7 @@ fn conventions(tree: &Tree) -> Vec<Finding> {
         }
         let directory = format!("{}/", path.trim_end_matches(".rs"));
         if tree.files.keys().any(|other| other.starts_with(&directory)) {
-            findings.push(finding(path, 1, format!("a directory's root is `{directory}mod.rs`")));
+            findings.push(finding(path, 1, format!("move this file to `{directory}mod.rs`")));
         }
     }
     findings
@@ -410,7 +423,7 @@ fn readme(tree: &Tree) -> Vec<Finding> {
     if !has_line(&["cargo build", "cargo run"]) {
         findings.push(finding("README.md", 1, "has no line that begins with `cargo build` or `cargo run`"));
     }
-    // .ci/run takes the line out of the README and runs it as it stands there.
+    // .ci/run extracts this line from the README and runs it verbatim.
     if !has_line(&["cargo test --all-features"]) {
         findings.push(finding("README.md", 1, "has no line that begins with `cargo test --all-features`"));
     }
@@ -422,13 +435,13 @@ fn package(tree: &Tree) -> Vec<Finding> {
     let needed = [("Cargo.lock", "[[package]]"), ("LICENSE-MIT", "MIT License"), ("LICENSE-APACHE", "Apache License")];
     for (path, words) in needed {
         if !tree.get(path).is_some_and(|file| file.text.contains(words)) {
-            findings.push(finding(path, 1, format!("is missing, or does not say `{words}`")));
+            findings.push(finding(path, 1, format!("is missing, or does not contain `{words}`")));
         }
     }
     let manifest = tree.get("Cargo.toml").map_or("", |file| &file.text);
     for (index, line) in manifest.lines().enumerate() {
         if line.trim_start().starts_with("[workspace") {
-            findings.push(finding("Cargo.toml", index + 1, "one crate is no workspace"));
+            findings.push(finding("Cargo.toml", index + 1, "the root package must not define a workspace"));
         }
     }
     findings

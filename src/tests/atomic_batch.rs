@@ -1,4 +1,5 @@
-//! An atomic batch from somebody who has not heard yet that another has taken over: its records would be there twice.
+//! Atomic batches from a stale coordinator or group member must be rejected. Otherwise their records would be
+//! duplicated.
 
 use crate::broker::Broker;
 use crate::broker::group::member::JoinSpec;
@@ -9,33 +10,33 @@ use crate::clients::producer::atomic::AtomicBatch;
 use crate::cluster::Cluster;
 use crate::common::record::Record;
 
-/// Has somebody try to commit with a record, and sees that the record is not there.
+/// Runs `attempt` with an offset commit and one output record, then asserts that the record was not stored.
 fn leaves_nothing(attempt: impl FnOnce(&Broker, Commit, &[Parcel])) {
     let cluster = Cluster::new("a", "127.0.0.1:0").insecure();
     let node = Broker::builder().in_memory().cluster(cluster).open().expect("a node");
-    let invoices = node.topic("invoices").atomic_batches().create().expect("made");
+    let invoices = node.topic("invoices").atomic_batches().create().expect("create the topic");
     let (mut producer, mut output) = (invoices.producer().expect("a producer"), AtomicBatch::new());
-    output.push(&mut producer, Record::new("twice")).expect("taken");
+    output.push(&mut producer, Record::new("twice")).expect("add the record");
     let parcels = output.parcels_for(invoices.home()).expect("sealed");
     attempt(&node, Commit { topic: invoices.id(), partition: 0, offset: 1 }, &parcels);
     assert_eq!(producer.send(Record::new("first")).expect("sent").offset, 0);
 }
 
 #[test]
-fn a_coordinator_that_has_a_successor_stores_nothing() {
+fn replaced_coordinator_stores_no_atomic_batch() {
     leaves_nothing(|node, commit, parcels| {
         let [old, _next] = [(); 2].map(|()| Offsets::open(node.registry()).expect("claimed"));
-        let end = old.commit_with("billing", &[commit], parcels).expect("it has not heard of the other");
-        assert_eq!(old.journal().sync_to(end).expect_err("refused").kind(), "not_coordinator");
+        let end = old.commit_with("billing", &[commit], parcels).expect("the fence is not detected yet");
+        assert_eq!(old.journal().sync_to(end).expect_err("fenced").kind(), "not_coordinator");
     });
 }
 
 #[test]
-fn a_member_that_commits_a_partition_that_is_not_its_own_stores_nothing_and_is_evicted() {
+fn commit_of_unowned_partition_stores_nothing_and_evicts_member() {
     leaves_nothing(|node, commit, parcels| {
-        node.all_groups().offsets().expect("it coordinates");
+        node.all_groups().offsets().expect("this node is the coordinator");
         let member = node.all_groups().admit("billing", JoinSpec::alone(), Arrival::First).expect("a member");
-        assert_eq!(member.commit_with(&[commit], parcels).expect_err("refused").kind(), "evicted");
-        assert!(!member.is_here(), "its next commit would pass over these records (A-4)");
+        assert_eq!(member.commit_with(&[commit], parcels).expect_err("rejected").kind(), "evicted");
+        assert!(!member.is_here(), "the member's next commit would skip these records (ATOMIC-4)");
     });
 }

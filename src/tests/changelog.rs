@@ -1,4 +1,5 @@
-//! A journal against a plain table: rewrites with changes in between, power cuts and failing disks at each operation.
+//! Tests a changelog against an in-memory map, with changes during rewrites, and with power failures and I/O errors at
+//! each file operation.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
@@ -13,7 +14,7 @@ use crate::platform::sync::plain::Mutex;
 
 const TOPIC: &str = "__a_table";
 
-/// Numbers by name.
+/// The table's contents: a number for each name.
 type Entries = BTreeMap<String, u64>;
 
 struct Table {
@@ -22,7 +23,7 @@ struct Table {
     entries: Mutex<Entries>,
 }
 
-/// Values are long, so that a few hundred changes fill a segment.
+/// Padding of each value, so that a few hundred changes fill a segment.
 const VALUE_LEN: usize = 2000;
 
 fn encode(name: &str, number: Option<u64>) -> Change {
@@ -63,7 +64,7 @@ impl Table {
         self.journal.log().sync_to(end)
     }
 
-    /// Writes the table anew, two entries at a time, and does something before each portion and after the last.
+    /// Rewrites the changelog in chunks of two entries. Calls `between` before each chunk and after the last one.
     fn rewrite(&self, mut between: impl FnMut(&Self)) -> Result<()> {
         let mut last = None;
         self.journal.rewrite(|| {
@@ -96,7 +97,7 @@ fn name(number: u64) -> String {
     format!("key-{number:02}")
 }
 
-/// Numbers that look like chance, the same ones for the same seed.
+/// A seeded pseudo-random number generator.
 struct Random(u64);
 
 impl Random {
@@ -107,23 +108,23 @@ impl Random {
 }
 
 #[test]
-fn what_changes_while_the_table_is_written_anew_is_what_is_read_back() {
-    // In the field: a commit that was acked during a rewrite, and the older one is there after the restart.
+fn changes_during_rewrite_survive_restart() {
+    // Guards against a restart restoring an older value than a commit that was acknowledged during a rewrite.
     for seed in 0..60 {
         let mut random = Random(seed);
         let fs = machine();
         let table = Table::open(&fs).expect("opens");
         for number in 0..random.below(12) {
-            table.note(&name(number), Some(number)).expect("noted");
+            table.note(&name(number), Some(number)).expect("recorded");
         }
         for round in 0..random.below(4) {
             let between = |table: &Table| {
                 for _ in 0..random.below(4) {
                     let what = (random.below(3) > 0).then(|| 1000 * (round + 1) + random.below(100));
-                    table.note(&name(random.below(14)), what).expect("noted");
+                    table.note(&name(random.below(14)), what).expect("recorded");
                 }
             };
-            table.rewrite(between).expect("written anew");
+            table.rewrite(between).expect("rewritten");
         }
         for after in [fs.kill(), {
             table.journal.log().sync_to(table.journal.log().end()).expect("synced");
@@ -135,41 +136,41 @@ fn what_changes_while_the_table_is_written_anew_is_what_is_read_back() {
 }
 
 #[test]
-fn changes_go_on_while_a_rewrite_waits_for_the_disk() {
-    // In the field: every group's commits stand still for as long as one sync takes.
+fn changes_proceed_while_rewrite_waits_for_fsync() {
+    // Guards against one fsync blocking the commits of every group.
     let fs = machine();
     let table = Arc::new(Table::open(&fs).expect("opens"));
     for number in 0..5 {
-        table.note_synced(&name(number), Some(number)).expect("noted");
+        table.note_synced(&name(number), Some(number)).expect("recorded");
     }
     let (theirs, during) = (Arc::clone(&table), Arc::new(Mutex::new(0)));
     let count = Arc::clone(&during);
     fs.on_operation(move |_, operation| {
         if operation.kind == OpKind::SyncData {
-            // On the thread that is in the middle of it: if the rewrite held the table, this would be a deadlock.
+            // This hook runs on the rewriting thread, so it would deadlock if the rewrite held the table's lock.
             let mut count = count.lock();
             *count += 1;
-            theirs.note(&name(0), Some(100 + *count)).expect("noted");
+            theirs.note(&name(0), Some(100 + *count)).expect("recorded");
         }
     });
-    table.rewrite(|_| {}).expect("written anew");
+    table.rewrite(|_| {}).expect("rewritten");
     fs.on_operation(|_, _| {});
-    assert!(*during.lock() > 0, "the rewrite has synced nothing");
+    assert!(*during.lock() > 0, "the rewrite did not fsync");
     assert_eq!(Table::open(&fs.kill()).expect("opens").entries(), table.entries());
     assert_eq!(table.entries()[&name(0)], 100 + *during.lock());
 }
 
 #[test]
-fn a_power_cut_at_any_operation_of_a_rewrite_takes_back_nothing_that_was_synced() {
-    // Long enough for segments to go: only then can anything be lost.
+fn power_failure_during_rewrite_loses_no_synced_change() {
+    // Write enough for the rewrite to delete segments, because only a deletion can lose data.
     let fs = machine();
     let table = Table::open(&fs).expect("opens");
     for number in 0..1200 {
-        // Half of them only once, at the beginning: it is their segment that goes.
+        // Half of the keys are written only once, at the start, so their only records are in a deleted segment.
         let is_first = number < 40;
-        table.note(&name(if is_first { number } else { number % 20 }), Some(number)).expect("noted");
+        table.note(&name(if is_first { number } else { number % 20 }), Some(number)).expect("recorded");
     }
-    table.note_synced(&name(3), None).expect("noted");
+    table.note_synced(&name(3), None).expect("recorded");
     let (wanted, looked) = (table.entries(), Arc::new(Mutex::new(0)));
     let count = Arc::clone(&looked);
     let start = table.journal.log().start();
@@ -181,40 +182,40 @@ fn a_power_cut_at_any_operation_of_a_rewrite_takes_back_nothing_that_was_synced(
             assert_eq!(found.entries(), wanted, "before {operation:?}, seed {seed}");
         }
     });
-    table.rewrite(|_| {}).expect("written anew");
+    table.rewrite(|_| {}).expect("rewritten");
     fs.on_operation(|_, _| {});
     assert!(*looked.lock() > 10, "{} operations", *looked.lock());
-    assert!(table.journal.log().start() > start, "nothing was let go of");
+    assert!(table.journal.log().start() > start, "the rewrite deleted no segment");
     assert_eq!(Table::open(&fs.crash(9)).expect("opens").entries(), table.entries());
 }
 
 #[test]
-fn a_table_that_is_larger_than_a_segment_is_copied_whole() {
+fn rewrite_copies_table_larger_than_a_segment() {
     let fs = machine();
     let table = Table::open(&fs).expect("opens");
     for number in 0..1300 {
-        table.note(&format!("key-{number}"), Some(number)).expect("noted");
+        table.note(&format!("key-{number}"), Some(number)).expect("recorded");
     }
     let start = table.journal.log().end();
-    table.rewrite(|_| {}).expect("written anew");
+    table.rewrite(|_| {}).expect("rewritten");
     let log = table.journal.log();
-    assert!(log.start() > 0 && log.start() <= start, "from {} on; the copies begin at {start}", log.start());
+    assert!(log.start() > 0 && log.start() <= start, "the log starts at {}; the copies begin at {start}", log.start());
     for after in [fs.kill(), fs.crash(0)] {
         assert_eq!(Table::open(&after).expect("opens").entries(), table.entries());
     }
 }
 
 #[test]
-fn a_rewrite_that_fails_loses_nothing_and_is_not_tried_again_at_once() {
+fn failed_rewrite_loses_no_entry() {
     let kinds = [OpKind::SetLen, OpKind::Allocate, OpKind::WriteAt, OpKind::SyncData, OpKind::Remove, OpKind::SyncDir];
     for (kind, nth) in kinds.into_iter().flat_map(|kind| (0..4).map(move |nth| (kind, nth))) {
         let fs = machine();
         let table = Table::open(&fs).expect("opens");
         for number in 0..1200 {
             let is_first = number < 40;
-            table.note(&name(if is_first { number } else { number % 20 }), Some(number)).expect("noted");
+            table.note(&name(if is_first { number } else { number % 20 }), Some(number)).expect("recorded");
         }
-        table.note_synced(&name(3), None).expect("noted");
+        table.note_synced(&name(3), None).expect("recorded");
         let seen = Arc::new(Mutex::new(0));
         fs.fail(Fault::once(FaultKind::Eio).only(kind).after(nth));
         let rewritten = table.rewrite(|_| *seen.lock() += 1);
@@ -226,13 +227,13 @@ fn a_rewrite_that_fails_loses_nothing_and_is_not_tried_again_at_once() {
 }
 
 #[test]
-fn the_log_is_mostly_old_by_its_records_and_not_while_or_just_after_it_is_seen_to() {
+fn rewrite_threshold_counts_records_and_backs_off() {
     let fs = machine();
     let table = Table::open(&fs).expect("opens");
     let short = |number: u64| Change { key: "k".into(), value: Some(number.to_le_bytes().into()) };
-    table.journal.append((0..4100).map(short)).expect("noted");
-    assert!(!table.journal.is_mostly_old(1), "4096 and four times the table");
-    table.journal.append([short(1)]).expect("noted");
+    table.journal.append((0..4100).map(short)).expect("recorded");
+    assert!(!table.journal.is_mostly_old(1), "the threshold is 4096 + 4 * entries");
+    table.journal.append([short(1)]).expect("recorded");
     assert!(table.journal.is_mostly_old(1));
     assert!(!table.journal.is_mostly_old(2));
     drop(table);
@@ -240,58 +241,58 @@ fn the_log_is_mostly_old_by_its_records_and_not_while_or_just_after_it_is_seen_t
     let table = Table::open(&fs).expect("opens");
     assert!(table.journal.is_mostly_old(1), "4101 records were read");
     let refused = table.journal.rewrite(|| Err(Error::Closed { what: "the test" }));
-    assert_eq!(refused.expect_err("as told").kind(), "closed");
-    table.journal.append((0..4095).map(short)).expect("noted");
-    assert!(!table.journal.is_mostly_old(1), "the last attempt has failed");
-    table.journal.append((0..2).map(short)).expect("noted");
+    assert_eq!(refused.expect_err("the callback's error").kind(), "closed");
+    table.journal.append((0..4095).map(short)).expect("recorded");
+    assert!(!table.journal.is_mostly_old(1), "backs off after a failed rewrite");
+    table.journal.append((0..2).map(short)).expect("recorded");
     assert!(table.journal.is_mostly_old(1));
     let mut calls = 0;
     let rewritten = table.journal.rewrite(|| {
         calls += 1;
-        assert!(!table.journal.is_mostly_old(1), "one is under way");
-        table.journal.rewrite(|| panic!("a second one")).expect("leaves it to the first");
+        assert!(!table.journal.is_mostly_old(1), "a rewrite is in progress");
+        table.journal.rewrite(|| panic!("a second rewrite started")).expect("a nested rewrite is a no-op");
         table.journal.append([short(9)])?;
         Ok(ControlFlow::Break(()))
     });
-    rewritten.expect("written anew");
+    rewritten.expect("rewritten");
     assert!(!table.journal.is_mostly_old(1));
     assert_eq!(calls, 1);
-    table.journal.append((0..8195).map(short)).expect("noted");
-    assert!(!table.journal.is_mostly_old(1), "one copy and 8195 changes: twice as many as the first time");
-    table.journal.append([short(1)]).expect("noted");
+    table.journal.append((0..8195).map(short)).expect("recorded");
+    assert!(!table.journal.is_mostly_old(1), "the threshold doubles after the first rewrite");
+    table.journal.append([short(1)]).expect("recorded");
     assert!(table.journal.is_mostly_old(1));
 }
 
 #[test]
-fn changes_are_one_batch_up_to_64_kib_and_one_that_no_batch_can_hold_is_refused() {
+fn append_batches_up_to_64_kib_and_rejects_oversized_change() {
     let fs = machine();
     let table = Table::open(&fs).expect("opens");
     let batches = |table: &Table| {
         let metrics = |topic: &str| {
             let name = crate::common::types::TopicName::new(topic).expect("a name");
             let want = crate::common::config::Want::Open;
-            table.broker.registry().topic(&name, want, &Default::default()).expect("there").metrics()
+            table.broker.registry().topic(&name, want, &Default::default()).expect("the topic exists").metrics()
         };
         metrics(TOPIC)[0].batches_appended
     };
-    assert_eq!(table.journal.append([]).expect("nothing to note"), 0);
-    table.journal.append((0..30).map(|number| encode(&name(number), Some(number)))).expect("noted");
+    assert_eq!(table.journal.append([]).expect("empty append"), 0);
+    table.journal.append((0..30).map(|number| encode(&name(number), Some(number)))).expect("recorded");
     assert_eq!(batches(&table), 1);
-    let end = table.journal.append((0..70).map(|number| encode(&name(number), Some(number)))).expect("noted");
-    assert_eq!((batches(&table), end), (4, 100), "70 of 2 KB are three more");
+    let end = table.journal.append((0..70).map(|number| encode(&name(number), Some(number)))).expect("recorded");
+    assert_eq!((batches(&table), end), (4, 100), "70 changes of 2 KB take three more batches");
 
     let huge = Change { key: "k".into(), value: Some(vec![0; 262_080]) };
     let refusal = table.journal.append([encode("other", Some(1)), huge]).expect_err("too large");
     assert!(matches!(&refusal, Error::RecordTooLarge { topic, limit: 262_080, .. } if topic == TOPIC), "{refusal}");
-    assert_eq!(table.journal.log().end(), 100, "nothing of it was noted");
+    assert_eq!(table.journal.log().end(), 100, "a rejected append writes nothing");
 }
 
 #[test]
-fn a_record_that_is_not_understood_is_said_with_its_file_and_offsets() {
+fn undecodable_record_reports_offsets_or_version() {
     let fs = machine();
     let table = Table::open(&fs).expect("opens");
-    table.note("fine", Some(1)).expect("noted");
-    table.journal.append([Change { key: "short".into(), value: Some(vec![1]) }]).expect("noted");
+    table.note("fine", Some(1)).expect("recorded");
+    table.journal.append([Change { key: "short".into(), value: Some(vec![1]) }]).expect("recorded");
     let registry = table.broker.registry();
     let refusal = Table::open(&fs.kill()).err().expect("a value is too short");
     assert!(matches!(&refusal, Error::Damaged(damage) if (damage.from, damage.to) == (1, 2)), "{refusal}");

@@ -1,5 +1,5 @@
-//! Committed offsets where no consumer is needed: expiry under clocks that jump, what has been passed by all, and the
-//! table against a plain one over rewrites and restarts.
+//! Tests the committed-offset store without consumers: expiry under clock jumps, the minimum offset over all groups,
+//! and a comparison with an in-memory map across rewrites and restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -46,16 +46,16 @@ impl World {
         self.offsets.commit(group, &[commit(partition, offset)]).expect("committed");
     }
 
-    /// Has everything expire that does, with these groups alive.
+    /// Runs offset expiry with the groups in `live` counted as active, and returns the number of expired offsets.
     fn expire(&self, live: &[&str]) -> usize {
-        self.offsets.expire(self.clock.now(), WEEK, |group| live.contains(&group)).expect("noted")
+        self.offsets.expire(self.clock.now(), WEEK, |group| live.contains(&group)).expect("recorded")
     }
 
     fn offset(&self, group: &str, partition: u32) -> Option<u64> {
         self.offsets.committed(group, TOPIC, partition)
     }
 
-    /// The process ends and another begins.
+    /// Simulates a process kill and reopens the broker.
     fn again(self, fs: &Simulated) -> (Simulated, Self) {
         let fs = fs.kill();
         let world = open(&fs, &self.clock);
@@ -64,17 +64,17 @@ impl World {
 }
 
 #[test]
-fn a_group_expires_as_a_whole_a_week_after_its_last_commit() {
+fn group_offsets_expire_together_after_retention() {
     let (fs, world) = world();
     world.commit("old", 0, 5);
     world.commit("mixed", 0, 6);
     world.clock.advance(5 * DAY);
     world.commit("mixed", 1, 7);
     world.clock.advance(2 * DAY);
-    assert_eq!(world.expire(&[]), 0, "a week, and no more");
+    assert_eq!(world.expire(&[]), 0, "exactly a week is within the retention");
     world.clock.advance(Duration::from_millis(1));
     assert_eq!(world.expire(&[]), 1);
-    assert_eq!((world.offset("old", 0), world.offset("mixed", 0)), (None, Some(6)), "it has committed since");
+    assert_eq!((world.offset("old", 0), world.offset("mixed", 0)), (None, Some(6)), "`mixed` committed later");
     let (fs, world) = world.again(&fs);
     assert_eq!((world.offset("old", 0), world.offset("mixed", 0)), (None, Some(6)), "after a restart");
     world.clock.advance(5 * DAY);
@@ -84,8 +84,8 @@ fn a_group_expires_as_a_whole_a_week_after_its_last_commit() {
 }
 
 #[test]
-fn a_group_that_reads_a_quiet_topic_for_weeks_loses_nothing_when_the_program_is_started_anew() {
-    // In the field: nothing was sent for a month, the program is updated, and begins from scratch.
+fn active_group_without_commits_keeps_offsets_across_restart() {
+    // Guards against a group losing its offsets when the application restarts after a month without new records.
     let (fs, world) = world();
     world.commit("quiet", 0, 5);
     for _ in 0..300 {
@@ -93,20 +93,20 @@ fn a_group_that_reads_a_quiet_topic_for_weeks_loses_nothing_when_the_program_is_
         assert_eq!(world.expire(&["quiet"]), 0);
     }
     let (fs, world) = world.again(&fs);
-    assert_eq!(world.expire(&[]), 0, "the housekeeper comes by before the consumer");
+    assert_eq!(world.expire(&[]), 0, "expiry runs before the consumer rejoins");
     world.clock.advance(WEEK);
-    assert_eq!(world.expire(&[]), 0, "a week after it was last seen");
+    assert_eq!(world.expire(&[]), 0, "a week after the group was last active");
     world.clock.advance(WEEK / 8);
     world.clock.advance(Duration::from_millis(1));
     let end = world.offsets.journal().end();
     assert_eq!(world.expire(&[]), 1);
-    assert_eq!(world.offsets.journal().end() - end, 3, "a resume point; the commit and the alive entry go");
+    assert_eq!(world.offsets.journal().end() - end, 3, "a resume point and two tombstones: commit, liveness");
     let (_, world) = world.again(&fs);
     assert_eq!(world.offset("quiet", 0), None);
 }
 
 #[test]
-fn looking_after_a_live_group_takes_a_record_in_half_a_day_and_not_one_each_time() {
+fn liveness_is_persisted_about_twice_a_day() {
     let (_, world) = world();
     world.commit("g", 0, 5);
     let before = world.offsets.journal().end();
@@ -119,10 +119,10 @@ fn looking_after_a_live_group_takes_a_record_in_half_a_day_and_not_one_each_time
 }
 
 #[test]
-fn a_clock_that_is_set_back_has_nothing_expire_early_not_even_when_it_is_right_again() {
+fn backward_clock_jump_expires_nothing_early() {
     let (fs, world) = world();
     world.commit("g", 0, 5);
-    // A board without a battery: it is 1970 until the time server answers.
+    // A machine without a battery-backed clock reports 1970 until NTP sets the time.
     world.clock.jump(Timestamp(0));
     assert_eq!(world.expire(&[]), 0);
     world.commit("born in 1970", 0, 1);
@@ -131,36 +131,36 @@ fn a_clock_that_is_set_back_has_nothing_expire_early_not_even_when_it_is_right_a
     world.clock.jump(Timestamp(NOW.0 + 1000));
     assert_eq!(world.expire(&[]), 0);
     let at = |group| world.offsets.of_group(group)[0].2.committed_at;
-    assert_eq!([at("born in 1970"), at("later in 1970")], [NOW; 2], "no earlier than the commit before them");
-    // A clock that is set forward is what it is.
+    assert_eq!([at("born in 1970"), at("later in 1970")], [NOW; 2], "commit times never decrease");
+    // A forward jump is indistinguishable from elapsed time, so the offsets expire.
     world.clock.jump(Timestamp(NOW.0 + WEEK.as_millis() as i64 + 1));
     assert_eq!(world.expire(&[]), 3);
 }
 
 #[test]
-fn a_group_that_is_alive_or_commits_while_others_expire_keeps_its_offsets() {
+fn expiry_spares_active_and_concurrently_committing_groups() {
     let (_, world) = world();
     for group in ["a", "b", "c"] {
         world.commit(group, 0, 5);
     }
     world.clock.advance(2 * WEEK);
-    // As if it had committed just after it was found to be silent.
+    // Group `b` commits just after it has been selected for expiry.
     let expired = world.offsets.expire(world.clock.now(), WEEK, |group| {
         if group == "b" {
             world.commit("b", 0, 6);
         }
         group == "c"
     });
-    assert_eq!(expired.expect("noted"), 1);
+    assert_eq!(expired.expect("recorded"), 1);
     assert_eq!(["a", "b", "c"].map(|group| world.offset(group, 0)), [None, Some(6), Some(5)]);
 }
 
 #[test]
-fn a_retention_of_for_ever_or_of_nothing_is_taken_at_its_word() {
+fn expiry_handles_maximum_and_zero_retention() {
     let (_, world) = world();
     world.commit("g", 0, 5);
     world.clock.jump(Timestamp(i64::MAX));
-    let expire = |retention| world.offsets.expire(world.clock.now(), retention, |_| false).expect("noted");
+    let expire = |retention| world.offsets.expire(world.clock.now(), retention, |_| false).expect("recorded");
     assert_eq!(expire(Duration::MAX), 0);
     assert_eq!(expire(Duration::ZERO), 1);
     world.clock.jump(Timestamp(i64::MIN));
@@ -169,7 +169,7 @@ fn a_retention_of_for_ever_or_of_nothing_is_taken_at_its_word() {
 }
 
 #[test]
-fn the_lowest_offset_is_that_of_the_slowest_group_that_has_one() {
+fn minimum_offset_is_that_of_slowest_group() {
     let (_, world) = world();
     assert_eq!(world.offsets.passed().get(&(TOPIC, 1)).copied(), None);
     for (group, partition, offset) in [("a", 1, 9), ("b", 1, 4), ("c", 0, 1), ("c", 2, 2), ("zz", 1, 7)] {
@@ -187,7 +187,7 @@ fn the_lowest_offset_is_that_of_the_slowest_group_that_has_one() {
 }
 
 #[test]
-fn what_is_taken_out_is_what_was_named_and_stays_out_after_a_power_cut() {
+fn removal_affects_only_named_offsets_and_is_durable() {
     let (fs, world) = world();
     let other = TopicId(8);
     for group in ["a", "ab", "b"] {
@@ -213,16 +213,16 @@ fn what_is_taken_out_is_what_was_named_and_stays_out_after_a_power_cut() {
 }
 
 #[test]
-fn epoch_and_metadata_are_kept_and_metadata_has_a_limit() {
+fn commit_persists_epoch_and_size_limited_metadata() {
     let (fs, world) = world();
     let longest = "ä".repeat(METADATA_BYTES_MAX / 2);
     let note = |metadata| Note { leader_epoch: Some(3), metadata, ..Note::from(commit(0, 5)) };
     world.offsets.note("g", &[note(&longest)]).expect("at the limit");
     let too_long = format!("{longest}x");
-    let refusal = world.offsets.note("g", &[note("fine"), note(&too_long)]).expect_err("beyond it");
+    let refusal = world.offsets.note("g", &[note("fine"), note(&too_long)]).expect_err("over the limit");
     assert_eq!(
         refusal.to_string(),
-        "offset.metadata.max.bytes = 4097 is refused: the metadata of a commit has at most 4096"
+        "offset.metadata.max.bytes = 4097 is rejected: commit metadata must be at most 4096 bytes"
     );
     let (_, world) = world.again(&fs);
     let (_, _, committed) = world.offsets.of_group("g").remove(0);
@@ -231,8 +231,8 @@ fn epoch_and_metadata_are_kept_and_metadata_has_a_limit() {
 }
 
 #[test]
-fn a_long_life_is_read_back_as_it_was_and_the_log_stays_short() {
-    // More groups than are copied at a time, so that rewrites are in portions, with commits in between.
+fn random_operations_match_model_across_rewrites_and_restarts() {
+    // The table has more entries than a rewrite copies at once, so each rewrite takes several chunks.
     type Table = BTreeMap<(String, u32), u64>;
     fn table(world: &World) -> Table {
         let groups = world.offsets.groups(&BTreeSet::from([TOPIC]));
@@ -280,13 +280,13 @@ fn a_long_life_is_read_back_as_it_was_and_the_log_stays_short() {
             assert_eq!(table(&open(&fs.crash(round), &world.clock)), wanted, "after {round} and a power cut");
         }
     }
-    assert!(wanted.len() > 300, "{} entries: all were copied at once", wanted.len());
-    assert!(rewrites >= 2, "the log was written anew {rewrites} times");
+    assert!(wanted.len() > 300, "{} entries: too few for a chunked rewrite", wanted.len());
+    assert!(rewrites >= 2, "the log was rewritten {rewrites} times");
 }
 
 #[test]
-fn commits_of_other_groups_go_on_while_the_log_is_written_anew() {
-    // In the field: every consumer stands still for as long as one sync takes.
+fn commits_proceed_during_changelog_rewrite() {
+    // Guards against one fsync blocking every consumer.
     let (fs, world) = world();
     let world = std::sync::Arc::new(world);
     let syncs = std::sync::Arc::new(std::sync::atomic::AtomicU64::new(0));
@@ -295,7 +295,8 @@ fn commits_of_other_groups_go_on_while_the_log_is_written_anew() {
     let (theirs, count) = (std::sync::Arc::clone(&world), std::sync::Arc::clone(&syncs));
     fs.on_operation(move |_, operation| {
         if operation.kind == OpKind::SyncData {
-            // In the middle of the rewrite, on its thread: a lock that it holds would be a deadlock.
+            // This hook runs on the rewriting thread, so it would deadlock if the rewrite held a lock that commits
+            // need.
             let number = count.fetch_add(1, std::sync::atomic::Ordering::SeqCst) + 1;
             theirs.commit("often", 0, 5000 + number);
             theirs.commit("another", 0, number);
@@ -304,14 +305,14 @@ fn commits_of_other_groups_go_on_while_the_log_is_written_anew() {
     world.offsets.keep_short();
     fs.on_operation(|_, _| {});
     let syncs = syncs.load(std::sync::atomic::Ordering::SeqCst);
-    assert!(syncs > 0, "nothing was synced: the log was not written anew");
+    assert!(syncs > 0, "nothing was synced: the log was not rewritten");
     let after = open(&fs.kill(), &world.clock);
     assert_eq!((after.offset("often", 0), after.offset("another", 0)), (Some(5000 + syncs), Some(syncs)));
 }
 
 #[test]
-fn a_commit_that_races_with_a_rewrite_is_not_overtaken_by_an_older_copy() {
-    // In the field: once in thousands of commits a group is found a little behind where it was acked to be.
+fn rewrite_does_not_overwrite_concurrent_commit() {
+    // Guards against a rewrite's stale copy replacing a newer, acknowledged commit.
     let (fs, world) = world();
     let group = |number: u64| format!("group-{number:03}");
     for number in 0..600 {
@@ -320,7 +321,7 @@ fn a_commit_that_races_with_a_rewrite_is_not_overtaken_by_an_older_copy() {
     let mut portions = 0;
     let commit_some = || {
         portions += 1;
-        // Copied already, about to be, later, never heard of; and one of each that goes.
+        // Commit to groups that are already copied, next to be copied, copied later, or new. Then remove some groups.
         for number in [0, 255, 256, 511, 599, 600 + portions, 299 + portions] {
             world.commit(&group(number), 0, 1000 * portions);
         }
@@ -329,7 +330,7 @@ fn a_commit_that_races_with_a_rewrite_is_not_overtaken_by_an_older_copy() {
             world.commit(&group(number + 40), 0, 1000 * portions + 1);
         }
     };
-    world.offsets.rewrite(commit_some).expect("written anew");
+    world.offsets.rewrite(commit_some).expect("rewritten");
     assert_eq!(portions, 3);
     let after = open(&fs.kill(), &world.clock);
     for number in 0..700 {
@@ -338,10 +339,10 @@ fn a_commit_that_races_with_a_rewrite_is_not_overtaken_by_an_older_copy() {
 }
 
 #[test]
-fn notes_of_a_queue_never_wait_for_the_disk() {
+fn queue_commits_never_fsync() {
     let (fs, world) = world();
-    let queue = world.broker.all_groups().take("q").expect("nobody else reads");
-    let note = |offset| queue.note(&[commit(0, offset)], "").expect("noted");
+    let queue = world.broker.all_groups().take("q").expect("the group is unused");
+    let note = |offset| queue.note(&[commit(0, offset)], "").expect("recorded");
     note(0);
     let synced = fs.operations_of(OpKind::SyncData);
     (1..5_000).for_each(note);

@@ -1,6 +1,6 @@
-//! Batches as Kafka's clients compress them, in a log among others: through everything that reads records.
+//! Tests every reader of records on a log that mixes uncompressed batches with batches compressed by Kafka clients.
 //!
-//! What fails in the field: a topic that clients fill and that a program in this process cannot read, search or compact.
+//! Consumers, queues, timestamp search and compaction must all handle the records that such clients produce.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,16 +19,17 @@ use crate::platform::fs::Simulated;
 fn append(topic: &Topic, codec: Compression, records: &[(Record<'_>, i64)]) -> Offset {
     let mut batch = BatchBuilder::new();
     for (record, time) in records {
-        batch.push(record, Timestamp(*time)).expect("it fits");
+        batch.push(record, Timestamp(*time)).expect("the record fits");
     }
     let mut bytes = pack(&batch.take(), codec);
-    let checked = validate::check(&mut bytes, &mut { usize::MAX }).expect("a good batch");
-    let partition = topic.partition(0).expect("it is there");
+    let checked = validate::check(&mut bytes, &mut { usize::MAX }).expect("a valid batch");
+    let partition = topic.partition(0).expect("partition 0 exists");
     let appending = Appending { bytes: &mut bytes, count: checked.count, max_timestamp: checked.max_timestamp };
     partition.append(appending).expect("appended")
 }
 
-/// Of every codec a batch of ten, and a plain record behind each; record `n` has the timestamp 1000 + `n`.
+/// Creates a topic with one batch of ten records per codec, each followed by one uncompressed record. Record `n` has
+/// the timestamp 1000 + `n`.
 fn mixed(broker: &Broker) -> Topic {
     let topic = broker.topic("mixed").create().expect("created");
     let mut producer = topic.producer().expect("a producer");
@@ -45,7 +46,7 @@ fn mixed(broker: &Broker) -> Topic {
 }
 
 #[test]
-fn a_consumer_reads_compressed_and_plain_batches_alike_in_pieces_of_any_size() {
+fn consumer_reads_mixed_batches_with_any_poll_size() {
     let broker = Broker::in_memory().expect("opens");
     let topic = mixed(&broker);
     for max in [1, 3, 10, 100] {
@@ -65,10 +66,10 @@ fn a_consumer_reads_compressed_and_plain_batches_alike_in_pieces_of_any_size() {
 }
 
 #[test]
-fn a_search_by_time_finds_a_record_within_a_compressed_batch() {
+fn timestamp_search_finds_record_in_compressed_batch() {
     let broker = Broker::in_memory().expect("opens");
     let topic = mixed(&broker);
-    let log = topic.partition(0).expect("it is there").log();
+    let log = topic.partition(0).expect("partition 0 exists").log();
     for offset in 0..44 {
         let time = Timestamp(1000 + offset);
         let offset = offset.unsigned_abs();
@@ -79,20 +80,20 @@ fn a_search_by_time_finds_a_record_within_a_compressed_batch() {
     assert_eq!(
         log.latest_record(22).expect("searched"),
         Some((21, Timestamp(1021))),
-        "what is not visible is not there"
+        "records beyond the visible end are ignored"
     );
     append(&topic, Compression::Gzip, &[(Record::new("late"), 5000), (Record::new("early"), 1)]);
     assert_eq!(log.latest_record(46).expect("searched"), Some((44, Timestamp(5000))));
     topic.delete_records_before(0, 45).expect("deleted");
-    assert_eq!(log.latest_record(46).expect("searched"), Some((45, Timestamp(1))), "what is before the start is gone");
+    assert_eq!(log.latest_record(46).expect("searched"), Some((45, Timestamp(1))), "deleted records are ignored");
 }
 
 #[test]
-fn a_queue_takes_jobs_out_of_compressed_batches() {
+fn queue_delivers_jobs_from_compressed_batches() {
     let broker = Broker::in_memory().expect("opens");
     let topic = mixed(&broker);
     let queue = broker.queue("workers").topic("mixed").build().expect("a queue");
-    topic.partition(0).expect("it is there").log().sync_to(44).expect("synced");
+    topic.partition(0).expect("partition 0 exists").log().sync_to(44).expect("synced");
     let mut taken = Vec::new();
     while let Some(job) = queue.take(Duration::ZERO).expect("taken") {
         taken.push(String::from_utf8(job.record().value().to_vec()).expect("a number"));
@@ -103,7 +104,7 @@ fn a_queue_takes_jobs_out_of_compressed_batches() {
 }
 
 #[test]
-fn compaction_looks_into_compressed_batches_and_leaves_the_last_record_of_each_key() {
+fn compaction_keeps_last_record_per_key_in_compressed_batches() {
     let fs = Simulated::memory();
     let open = || Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0).open().expect("opens");
     let broker = open();
@@ -126,7 +127,7 @@ fn compaction_looks_into_compressed_batches_and_leaves_the_last_record_of_each_k
         }
         (state, count)
     };
-    // Bytes that no codec makes smaller, so that segments fill.
+    // Incompressible values, so that the segments fill up.
     let mut noise = 1_u64;
     let mut value = || {
         let mut next = || {
@@ -142,9 +143,9 @@ fn compaction_looks_into_compressed_batches_and_leaves_the_last_record_of_each_k
         let records = values.iter().zip(keys).map(|(value, key)| (Record::new(value).key(key), 1000));
         append(&topic, CODECS[number % 4], &records.collect::<Vec<_>>());
     }
-    topic.partition(0).expect("it is there").log().sync_to(240).expect("synced");
+    topic.partition(0).expect("partition 0 exists").log().sync_to(240).expect("synced");
     let (before, count_before) = state(&topic);
-    let kept = broker.housekeep().expect("kept");
+    let kept = broker.housekeep().expect("run maintenance");
     let (after, count_after) = state(&topic);
     assert!(kept.segments_compacted >= 2 && kept.records_compacted > 100, "{kept:?}");
     assert_eq!((count_before, count_before - count_after), (240, kept.records_compacted));

@@ -1,5 +1,5 @@
-//! A host process that forks without an exec while its broker is open. Forking is unsafe, so these tests live in the
-//! crate. Each runs in a process of its own.
+//! Tests for an application that forks without exec while its broker is open. They are unit tests because forking needs
+//! `unsafe`. Each test runs in its own process.
 
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// Returns a command that runs one test of this module as the host process, with `dir` as its data directory.
 fn host(test: &str, dir: &Path) -> Command {
     let mut command = Command::new(std::env::current_exe().expect("this test program"));
-    command.args(["--exact", &format!("fork_tests::{test}"), "--nocapture"]).env(DIR, dir);
+    command.args(["--exact", &format!("tests::fork::{test}"), "--nocapture"]).env(DIR, dir);
     command
 }
 
@@ -37,11 +37,11 @@ fn files(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 }
 
 #[test]
-fn a_forked_child_changes_no_file_and_does_not_release_the_lock() {
+fn forked_child_changes_no_file_and_leaves_lock_held() {
     let Some(dir) = std::env::var_os(DIR).map(PathBuf::from) else {
         let dir = tempfile::tempdir().expect("a directory");
-        let output = host("a_forked_child_changes_no_file_and_does_not_release_the_lock", dir.path()).output();
-        let output = output.expect("it starts");
+        let output = host("forked_child_changes_no_file_and_leaves_lock_held", dir.path()).output();
+        let output = output.expect("run the host process");
         return assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:?}");
     };
     let broker = Broker::open(&dir).expect("a broker");
@@ -64,7 +64,7 @@ fn a_forked_child_changes_no_file_and_does_not_release_the_lock() {
         eprintln!("{errors:?}, locked: {is_locked}, closed: {is_closed}");
         std::process::exit(i32::from(!(is_refused && is_locked && is_closed)));
     };
-    let (_, status) = waitpid(Some(child), WaitOptions::empty()).expect("our child").expect("it has ended");
+    let (_, status) = waitpid(Some(child), WaitOptions::empty()).expect("our child").expect("the child exited");
     assert_eq!(status.exit_status(), Some(0));
     assert!(files(&dir) == before, "the child has changed a file");
     assert!(matches!(Broker::open(&dir), Err(Error::Locked { .. })), "the child has released the lock");
@@ -73,25 +73,25 @@ fn a_forked_child_changes_no_file_and_does_not_release_the_lock() {
 }
 
 #[test]
-fn a_forked_child_does_not_keep_the_lock_of_a_parent_that_died() {
+fn forked_child_does_not_keep_dead_parents_lock() {
     if let Some(dir) = std::env::var_os(DIR) {
         let broker = Broker::open(dir).expect("a broker");
         let topic = broker.topic("t").create().expect("a topic");
         topic.producer().expect("a producer").send(Record::new("acked")).expect("synced");
         if fork() == 0 {
-            std::io::stderr().write_all(b"!").expect("the test listens");
-            // It lives until the test closes the pipe.
+            std::io::stderr().write_all(b"!").expect("signal the test");
+            // Keep the child alive until the test closes the pipe.
             let _ = std::io::stdin().read(&mut [0]);
         }
         std::process::exit(0);
     }
     let dir = tempfile::tempdir().expect("a directory");
-    let mut command = host("a_forked_child_does_not_keep_the_lock_of_a_parent_that_died", dir.path());
+    let mut command = host("forked_child_does_not_keep_dead_parents_lock", dir.path());
     let mut parent = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("run");
     let _keeps_child_alive = parent.stdin.take();
     parent.stderr.take().expect("piped").read_exact(&mut [0]).expect("the child runs");
-    assert!(parent.wait().expect("it ends").success());
-    let broker = Broker::open(dir.path()).expect("the lock has died with the parent");
+    assert!(parent.wait().expect("the parent exits").success());
+    let broker = Broker::open(dir.path()).expect("the lock was released when the parent exited");
     let mut consumer = broker.topic("t").open().and_then(|topic| topic.consumer(Start::Earliest).build()).expect("t");
     assert_eq!(consumer.poll(PATIENCE).expect("readable").expect("a batch").iter().count(), 1);
 }

@@ -1,4 +1,4 @@
-//! A ledger that somebody else changes, and one that is there and not read.
+//! Tests that a state store catches up with another writer's changes, and that stored ACLs are always loaded.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -13,7 +13,7 @@ use crate::broker::state_store::table::{Ledger, Shared, Table};
 use crate::platform::fs::{Fs, Simulated};
 use crate::platform::sync::plain::Mutex;
 
-/// Names that hold.
+/// A set of names. The entry `(name, true)` adds a name, and `(name, false)` removes it.
 #[derive(Default)]
 struct Names(Mutex<BTreeSet<String>>);
 
@@ -22,12 +22,12 @@ impl Table for Names {
     const TOPIC: &str = "__names";
 
     fn encode((name, holds): &Self::Entry) -> Change {
-        // Long, so that they fill segments.
+        // Values are large so that a few changes fill a segment.
         Change { key: name.clone().into_bytes(), value: holds.then(|| vec![7; 30_000]) }
     }
 
     fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Self::Entry, Strange> {
-        Ok((String::from_utf8(key.to_vec()).map_err(|_| Strange::Malformed("it is no name"))?, value.is_some()))
+        Ok((String::from_utf8(key.to_vec()).map_err(|_| Strange::Malformed("the key is not UTF-8"))?, value.is_some()))
     }
 
     fn apply(&self, entries: Vec<Self::Entry>) {
@@ -46,31 +46,31 @@ impl Table for Names {
     }
 }
 
-/// As if it held for ever: somebody who was denied would be let in.
+/// A reader that misses a tombstone must still drop the entry. Otherwise a revoked ACL would keep granting access.
 #[test]
-fn what_was_taken_back_while_nobody_listened_holds_no_more_though_the_log_tells_nothing_of_it() {
+fn catch_up_drops_entry_whose_tombstone_was_truncated() {
     let broker = Broker::in_memory().expect("opened");
     let ledger = || Ledger::open(Arc::clone(broker.registry()), Names::default()).expect("opened");
     let (ours, theirs) = (ledger(), ledger());
-    let note = |name: &str, holds| ours.change(|_| Ok(vec![(name.into(), holds)])).expect("noted");
+    let note = |name: &str, holds| ours.change(|_| Ok(vec![(name.into(), holds)])).expect("recorded");
     note("shop", true);
     theirs.catch_up().expect("read");
     assert_eq!(theirs.table().entries(), ours.table().entries());
     note("shop", false);
     (0..50).for_each(|_| note("other", true));
-    assert!(ours.rewrite_now().expect("written anew") > 2, "it was let go of");
+    assert!(ours.rewrite_now().expect("rewritten") > 2, "the tombstone was truncated");
     theirs.catch_up().expect("read");
     assert_eq!(theirs.table().entries(), [("other".to_string(), true)]);
 }
 
-/// Everybody could do everything.
+/// A leftover empty `cluster` directory must not stop the ACLs from loading, which would allow every operation.
 #[test]
-fn acls_hold_on_beside_a_directory_for_a_cluster_that_there_never_was() {
+fn acls_are_enforced_despite_empty_cluster_directory() {
     let machine = Simulated::memory();
     let open = || Broker::builder().fs(machine.clone()).data_dir("/data").min_free_bytes(0).open().expect("opened");
     let allowed = Acl::allow(Principal::user("shop"), Operation::Write, Resource::topic("orders"));
     open().acls().add([allowed]).expect("added");
-    machine.create_dir(Path::new("/data/cluster")).expect("made");
+    machine.create_dir(Path::new("/data/cluster")).expect("created");
     let theirs = open().as_principal(Principal::user("mallory")).expect("a handle");
-    assert_eq!(theirs.topic("orders").create().expect_err("nobody allowed it").kind(), "denied");
+    assert_eq!(theirs.topic("orders").create().expect_err("no ACL allows it").kind(), "denied");
 }

@@ -1,10 +1,11 @@
-//! The checks on small trees with a fault in them: each must find it, at its line, and nothing else.
+//! Tests of the checks themselves, on small trees with deliberate violations. Each check must report exactly the
+//! violating lines.
 
 use super::rust::split;
 use super::tree::{Finding, Tree};
 use super::*;
 
-/// Runs a check on a small tree and compares where it found something.
+/// Runs `check` on a tree of `files` and asserts that its findings are at `places`, each written as `path:line`.
 #[track_caller]
 fn expect(check: fn(&Tree) -> Vec<Finding>, files: &[(&str, &str)], places: &[&str]) {
     let found = check(&Tree::of(files));
@@ -18,7 +19,7 @@ const FS: &str =
     concat!("//! Fs.\n", "mod disk;\n", "mod sim;\n", "pub use disk::{Disk, Open as Opened};\n", "pub trait File {}\n");
 
 #[test]
-fn paths_to_modules_above_and_to_the_parent_are_fine() {
+fn imports_of_earlier_modules_and_parent_are_allowed() {
     let disk = concat!(
         "//! Disk.\n",
         "use super::File;\n",
@@ -41,7 +42,7 @@ fn paths_to_modules_above_and_to_the_parent_are_fine() {
 }
 
 #[test]
-fn an_upward_path_is_found_in_every_way_of_writing_it() {
+fn upward_import_is_found_in_every_syntax() {
     let error = concat!(
         "//! Error.\n",
         "use crate::log::Log;\n",
@@ -59,7 +60,7 @@ fn an_upward_path_is_found_in_every_way_of_writing_it() {
 }
 
 #[test]
-fn a_path_over_the_facade_is_found() {
+fn import_through_crate_reexport_is_found() {
     let log = concat!(
         "//! Log.\n",
         "use crate::Error;\n",
@@ -72,7 +73,7 @@ fn a_path_over_the_facade_is_found() {
 }
 
 #[test]
-fn siblings_in_a_directory_keep_the_order_and_avoid_its_facade() {
+fn sibling_order_violations_and_parent_reexports_are_found() {
     let disk = concat!("//! Disk.\n", "use super::sim::Sim;\n", "use crate::fs::sim;\n");
     let sim = concat!("//! Sim.\n", "use super::disk::Disk;\n", "use super::Disk;\n", "use super::*;\n");
     let files = [("src/lib.rs", LIB), ("src/fs/mod.rs", FS), ("src/fs/disk.rs", disk), ("src/fs/sim.rs", sim)];
@@ -80,7 +81,7 @@ fn siblings_in_a_directory_keep_the_order_and_avoid_its_facade() {
 }
 
 #[test]
-fn only_a_test_may_use_what_is_there_for_tests_only() {
+fn only_tests_may_import_later_test_modules() {
     let fs = concat!("//! Fs.\n", "mod disk;\n", "#[cfg(test)]\n", "mod conformance;\n");
     let disk = concat!(
         "//! Disk.\n",
@@ -108,14 +109,14 @@ fn undeclared_file_is_found() {
 }
 
 #[test]
-fn a_file_that_does_not_say_its_purpose_is_found() {
+fn missing_module_doc_is_found() {
     let files =
         [("src/a.rs", "//! A.\n"), ("tests/b.rs", "use std;\n"), ("examples/c.rs", ""), ("benches/d.rs", "// D\n")];
     expect(purposes, &files, &["benches/d.rs:1", "examples/c.rs:1", "tests/b.rs:1"]);
 }
 
 #[test]
-fn unsafe_outside_its_homes_is_found_but_not_in_words_and_texts() {
+fn misplaced_unsafe_is_found_except_in_comments_and_strings() {
     let code = concat!(
         "// unsafe\n",
         "#![deny(unsafe_code)]\n",
@@ -125,11 +126,11 @@ fn unsafe_outside_its_homes_is_found_but_not_in_words_and_texts() {
     );
     let files =
         [("src/ring/a.rs", code), ("src/storage/mmap.rs", code), ("src/storage/b.rs", code), ("tests/c.rs", code)];
-    expect(unsafe_homes, &files, &["src/storage/b.rs:4", "tests/c.rs:4"]);
+    expect(misplaced_unsafe, &files, &["src/storage/b.rs:4", "tests/c.rs:4"]);
 }
 
 #[test]
-fn a_rule_that_is_not_kept_not_tested_or_not_defined_is_found() {
+fn uncited_untested_or_undefined_format_rule_is_found() {
     let format = concat!(
         "# Format\n",
         "**F-1** one\n",
@@ -149,7 +150,7 @@ fn a_rule_that_is_not_kept_not_tested_or_not_defined_is_found() {
 }
 
 #[test]
-fn an_ordering_without_its_partner_is_found() {
+fn undocumented_ordering_is_found() {
     let silent = concat!(
         "//! A.\n",
         "fn f() {\n",
@@ -203,7 +204,7 @@ fn an_ordering_without_its_partner_is_found() {
 }
 
 #[test]
-fn an_atomic_or_a_lock_taken_past_its_door_is_found() {
+fn direct_import_of_atomic_or_lock_is_found() {
     let code = concat!(
         "//! A.\n",
         "use std::{io, sync::{Arc, atomic::AtomicU64}};\n",
@@ -226,16 +227,16 @@ fn an_atomic_or_a_lock_taken_past_its_door_is_found() {
         concat!("//! Ring.\n", "mod slot;\n", "#[cfg(all(test, loom))]\n", "pub(crate) mod models;\n"),
     );
     let files = [&files[..], &[ring]].concat();
-    expect(doors, &files, &["src/a.rs:2", "src/a.rs:3", "src/a.rs:4", "src/a.rs:6", "src/a.rs:13"]);
+    expect(restricted_imports, &files, &["src/a.rs:2", "src/a.rs:3", "src/a.rs:4", "src/a.rs:6", "src/a.rs:13"]);
     expect(
-        doors,
+        restricted_imports,
         &[("src/platform/sync.rs", concat!("//! S.\n", "pub use std::sync::atomic::fence;\n", "use loom::cell;\n"))],
         &[],
     );
 }
 
 #[test]
-fn a_word_of_unfinished_work_and_a_path_of_a_machine_are_found() {
+fn unfinished_work_marker_and_local_path_are_found() {
     let text = format!(
         concat!("fine: {word}S, mktemp a.{triple}{triple}\n", "// {word}: later\n", "{mac}()\n", "see {home}me\n"),
         word = UNWANTED_WORDS[0],
@@ -279,7 +280,7 @@ fn a_missing_lock_file_or_licence_and_a_workspace_are_found() {
 }
 
 #[test]
-fn literals_and_comments_are_told_from_code() {
+fn split_separates_code_from_literals_and_comments() {
     let (code, comments) = split(concat!(
         "let a = 'x'; let b: &'static str = \"// no\"; // yes\n",
         "let c = br#\"\"/*\"#; let d = '\\''; /* y\n",

@@ -1,7 +1,8 @@
-//! Reading Rust as far as the checks need it: code told from comments and literals, inline modules, paths.
+//! A minimal Rust parser for the checks. It separates code from comments and literals, and finds inline modules and
+//! paths.
 
-/// Splits Rust text into code and comments of the same shape: what belongs to the other, or is inside a literal, is
-/// blank, and every line keeps its number.
+/// Splits Rust source into a code text and a comment text. Each has the other's content and all literals blanked out,
+/// so line numbers are preserved.
 pub(crate) fn split(text: &str) -> (String, String) {
     let chars: Vec<char> = text.chars().collect();
     let (mut code, mut comments) = (String::with_capacity(text.len()), String::new());
@@ -63,7 +64,7 @@ pub(crate) fn string_len(text: &[char]) -> usize {
     text.len()
 }
 
-/// Length of a raw string that begins here; 0 where none does.
+/// Returns the length of the raw string literal at the start of `text`, or 0 if there is none.
 pub(crate) fn raw_string_len(text: &[char]) -> usize {
     let prefix = if text[0] == 'r' { 1 } else { 2 };
     let hashes = text[prefix..].iter().take_while(|c| **c == '#').count();
@@ -79,11 +80,11 @@ pub(crate) fn raw_string_len(text: &[char]) -> usize {
 #[derive(Clone, Copy)]
 pub(crate) struct Token<'a> {
     pub(crate) text: &'a str,
-    /// From 1.
+    /// Line number, starting at 1.
     pub(crate) line: usize,
 }
 
-/// Words, `::`, and every other character that is not white by itself.
+/// Splits code into tokens: words, `::`, and single non-whitespace characters.
 pub(crate) fn tokens(code: &[String]) -> Vec<Token<'_>> {
     let mut found = Vec::new();
     for (index, mut rest) in code.iter().map(String::as_str).enumerate() {
@@ -106,7 +107,7 @@ pub(crate) fn tokens(code: &[String]) -> Vec<Token<'_>> {
     found
 }
 
-/// A module written within another one's file.
+/// A module that is defined inline, as `mod name { .. }`.
 pub(crate) struct InlineModule {
     pub(crate) name: String,
     pub(crate) first_line: usize,
@@ -142,7 +143,7 @@ pub(crate) fn inline_modules(tokens: &[Token<'_>]) -> Vec<InlineModule> {
     found
 }
 
-/// What stands between the end of the item before and `at`: attributes, visibility and name.
+/// Returns the tokens between the end of the previous item and `at`: the attributes, visibility and name of an item.
 pub(crate) fn item_before<'a, 'b>(tokens: &'b [Token<'a>], at: usize) -> &'b [Token<'a>] {
     let start = tokens[..at].iter().rposition(|token| matches!(token.text, ";" | "{" | "}")).map_or(0, |end| end + 1);
     &tokens[start..at]
@@ -160,7 +161,7 @@ pub(crate) struct Reference {
     pub(crate) line: usize,
 }
 
-/// All paths that begin with one of `roots`, with the trees of `use` unfolded.
+/// Returns all paths that start with one of `roots`. Nested `use` trees are expanded into one path per item.
 pub(crate) fn references(tokens: &[Token<'_>], roots: &[&str]) -> Vec<Reference> {
     let mut found = Vec::new();
     for (at, token) in tokens.iter().enumerate() {
@@ -174,7 +175,7 @@ pub(crate) fn references(tokens: &[Token<'_>], roots: &[&str]) -> Vec<Reference>
     found
 }
 
-/// Reads one path or tree of paths that begins at `at`; returns where it ends.
+/// Parses the path or `use` tree that starts at token `at`, and returns the index at which it ends.
 pub(crate) fn unfold(
     tokens: &[Token<'_>],
     mut at: usize,
@@ -218,7 +219,7 @@ pub(crate) fn unfold(
     at
 }
 
-/// The path from the crate's root that `path`, written in `module`, means.
+/// Converts `path`, as written in `module`, into a path from the crate root.
 pub(crate) fn resolve(module: &[String], path: &[String]) -> Vec<String> {
     let mut absolute = if path[0] == "crate" { Vec::new() } else { module.to_vec() };
     for part in path {
@@ -231,7 +232,7 @@ pub(crate) fn resolve(module: &[String], path: &[String]) -> Vec<String> {
     absolute
 }
 
-/// Whether `word` stands in `text` with no letter or digit directly before or behind it.
+/// Returns whether `text` contains `word` as a whole word.
 pub(crate) fn has_word(text: &str, word: &str) -> bool {
     text.match_indices(word).any(|(at, _)| {
         let before = text[..at].chars().next_back();

@@ -1,4 +1,4 @@
-//! The tree as the checks see it: text files by their path, Rust split into code and comments, and findings.
+//! The input and output of the checks: a tree of source files, and the findings about it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,16 +7,16 @@ use std::sync::LazyLock;
 
 use super::rust::{inline_modules, is_for_tests, item_before, split, tokens};
 
-/// The text files of a crate, by their path from its root.
+/// The files of a crate, keyed by their path relative to the crate root.
 pub(crate) struct Tree {
     pub(crate) files: BTreeMap<String, Source>,
 }
 
 pub(crate) struct Source {
     pub(crate) text: String,
-    /// Without comments and literals, line by line.
+    /// The lines of the file, with comments and literals blanked out.
     pub(crate) code: Vec<String>,
-    /// Only the comments, line by line.
+    /// The lines of the file, with everything except comments blanked out.
     pub(crate) comments: Vec<String>,
     /// For every line, whether it is compiled for tests only.
     pub(crate) is_test: Vec<bool>,
@@ -59,7 +59,7 @@ impl Tree {
         Self { files }.with_test_files_marked()
     }
 
-    /// A file is a test as a whole if it, or a module that contains it, is declared under `#[cfg(test)]`.
+    /// Marks every line of a file as test code if its module, or an ancestor module, is declared under `#[cfg(test)]`.
     fn with_test_files_marked(mut self) -> Self {
         let is_test = |module: &[String]| {
             let (name, parent) = module.split_last()?;
@@ -81,12 +81,12 @@ impl Tree {
         self.files.get(path)
     }
 
-    pub(crate) fn rust(&self, homes: &'static [&str]) -> impl Iterator<Item = (&str, &Source)> {
+    pub(crate) fn rust(&self, prefixes: &'static [&str]) -> impl Iterator<Item = (&str, &Source)> {
         let files = self.files.iter().map(|(path, source)| (path.as_str(), source));
-        files.filter(move |(path, _)| path.ends_with(".rs") && homes.iter().any(|home| path.starts_with(home)))
+        files.filter(move |(path, _)| path.ends_with(".rs") && prefixes.iter().any(|start| path.starts_with(start)))
     }
 
-    /// The files of the library, each with the path of its module: `src/fs/disk.rs` with `[fs, disk]`.
+    /// Returns the library's files with their module paths, such as `[fs, disk]` for `src/fs/disk.rs`.
     pub(crate) fn modules(&self) -> impl Iterator<Item = (&str, &Source, Vec<String>)> {
         self.rust(&["src/"]).filter(|(path, _)| !path.starts_with("src/bin/")).map(|(path, source)| {
             let inner = path.trim_start_matches("src/").trim_end_matches(".rs");
@@ -98,7 +98,7 @@ impl Tree {
         })
     }
 
-    /// The file that holds a module's own text.
+    /// Returns the source file of `module`.
     pub(crate) fn file_of(&self, module: &[String]) -> Option<&Source> {
         if module.is_empty() {
             return self.get("src/lib.rs");
@@ -109,12 +109,12 @@ impl Tree {
 }
 
 pub(crate) fn collect(root: &Path, directory: &Path, files: &mut BTreeMap<String, Source>) {
-    for entry in std::fs::read_dir(directory).expect("a directory of the tree can be listed") {
-        let path = entry.expect("an entry of the tree can be read").path();
-        let relative = path.strip_prefix(root).expect("it was found below the root");
+    for entry in std::fs::read_dir(directory).expect("list a source directory") {
+        let path = entry.expect("read a directory entry").path();
+        let relative = path.strip_prefix(root).expect("the path is below the root");
         let name = relative.to_string_lossy().replace('\\', "/");
-        // What git does not keep is not the tree: it is its own (a file where there are several trees), what was built,
-        // and what a program left behind.
+        // Skip what git does not track: `.git` (a file in a linked worktree), build output, and data that examples and
+        // fuzzers leave behind.
         if name == ".git" {
             continue;
         }
@@ -124,7 +124,7 @@ pub(crate) fn collect(root: &Path, directory: &Path, files: &mut BTreeMap<String
                 collect(root, &path, files);
             }
         } else if let Ok(bytes) = std::fs::read(&path) {
-            // Others may be at work in the tree: a file that went away meanwhile is none. Golden files are no text.
+            // A file that was deleted since the listing is skipped. Binary files, such as golden files, count as empty.
             let is_text = !bytes.contains(&0);
             let text = if is_text { String::from_utf8_lossy(&bytes).into_owned() } else { String::new() };
             files.insert(name.clone(), Source::new(&name, &text));
@@ -147,7 +147,7 @@ impl Source {
         Self { text: text.into(), code, comments, is_test }
     }
 
-    /// The modules that this file declares as files of their own, in its order.
+    /// Returns the modules that this file declares with `mod name;`, in declaration order.
     pub(crate) fn declared(&self) -> Vec<Declared> {
         let tokens = tokens(&self.code);
         let ends = (2..tokens.len()).filter(|at| tokens[at - 2].text == "mod" && tokens[*at].text == ";");
@@ -160,7 +160,7 @@ impl Source {
     }
 }
 
-/// A module in a file of its own, as its parent declares it.
+/// A `mod name;` declaration.
 pub(crate) struct Declared {
     pub(crate) name: String,
     pub(crate) is_test: bool,

@@ -1,9 +1,12 @@
-//! Whole clusters in one thread, on simulated disks, links and clocks: what happens to them follows from a seed. Each life
-//! has a process of its own: a second one in the same is another than the first of the same seed, in the order of a few
-//! events.
+//! Deterministic simulation of whole clusters on one thread, with simulated disks, network links and clocks. A seed
+//! determines the faults.
 //!
-//! - `HEADWATER_SEED`: run this one life and nothing else, and say what happened in it.
-//! - `HEADWATER_SEEDS`: how many seeds run besides the kept ones (300 in release builds, none in debug builds).
+//! Each run uses a new process. A second run of a seed in the same process would order a few events differently from
+//! the first.
+//!
+//! - `HEADWATER_SEED`: run only this seed, and print its faults and counts.
+//! - `HEADWATER_SEEDS`: the number of seeds to run in addition to the regression seeds (default: 300 in release builds,
+//!   0 in debug builds).
 
 pub(crate) mod history;
 mod host;
@@ -19,16 +22,17 @@ use headwater::simulation as transport;
 
 use crate::report::{Row, setting};
 
-/// Seeds beyond the first 300, which run anyway, that have found something once.
+/// Regression seeds, each of which once found a bug. Seeds below 300 are not listed, because release builds run them
+/// anyway.
 const KEPT: [u64; 2] = [538, 843];
-const TEST: &str = "simulation::whatever_happens_to_the_hosts_each_record_is_there_once_and_in_the_same_place_for_all";
-/// What a process says of its life: a number, and of what.
+const TEST: &str = "simulation::simulated_faults_lose_and_duplicate_no_record";
+/// Prefix of the lines in which a child process reports a count, followed by the number and its label.
 const TALLY: &str = "tally ";
 const SECONDS: &str = "simulated seconds";
 const EVENTS: &str = "events, in their order";
 
 #[test]
-fn whatever_happens_to_the_hosts_each_record_is_there_once_and_in_the_same_place_for_all() {
+fn simulated_faults_lose_and_duplicate_no_record() {
     if let Some(seed) = setting("HEADWATER_SEED") {
         return live(seed);
     }
@@ -37,7 +41,7 @@ fn whatever_happens_to_the_hosts_each_record_is_there_once_and_in_the_same_place
     let seed = |number: u64| KEPT.get(number as usize).copied().unwrap_or_else(|| number - KEPT.len() as u64);
     let name = |number| {
         let seed = seed(number);
-        format!("HEADWATER_SEED={seed} cargo test --release --features network --test cluster whatever_happens")
+        format!("HEADWATER_SEED={seed} cargo test --release --features network --test cluster simulated_faults")
     };
     let simulated = AtomicU64::new(0);
     row.run(
@@ -63,19 +67,19 @@ fn whatever_happens_to_the_hosts_each_record_is_there_once_and_in_the_same_place
     row.end(0);
 }
 
-/// What was found must be found again, or it cannot be mended.
+/// A failure can only be debugged if its seed reproduces it.
 #[test]
-fn a_seed_is_a_run() {
-    let [one, other] = [live_apart(1), live_apart(1)].map(|life| life.expect("it found nothing"));
+fn same_seed_produces_the_same_run() {
+    let [one, other] = [live_apart(1), live_apart(1)].map(|run| run.expect("seed 1 passes"));
     assert!(one.iter().any(|(_, what)| what == EVENTS), "{one:?}");
     assert_eq!(one, other);
 }
 
-/// Has a process live, and returns its tallies.
+/// Runs one seed in a child process. Returns the counts that the child reported, or its output if it failed.
 fn live_apart(seed: u64) -> Result<Vec<(u64, String)>, String> {
-    let mut command = Command::new(std::env::current_exe().expect("this program"));
+    let mut command = Command::new(std::env::current_exe().expect("path of the test binary"));
     command.args(["--exact", TEST, "--nocapture"]).env("HEADWATER_SEED", seed.to_string());
-    let output = command.output().expect("another process");
+    let output = command.output().expect("run the child process");
     let said = String::from_utf8_lossy(&output.stdout);
     let tally = |line: &str| {
         let (count, what) = line.strip_prefix(TALLY)?.split_once(' ')?;
@@ -87,10 +91,10 @@ fn live_apart(seed: u64) -> Result<Vec<(u64, String)>, String> {
     }
 }
 
-#[allow(clippy::print_stdout, reason = "the process that began this one reads it")]
+#[allow(clippy::print_stdout, reason = "the parent process reads this output")]
 fn live(seed: u64) {
     let report = life::live(seed);
-    // The name of the test may stand at the beginning of the line.
+    // Start a new line, because the test harness may have printed the test name without one.
     println!();
     for (at, fault) in &report.faults {
         println!("{at:?}: {fault:?}");

@@ -1,22 +1,25 @@
-//! Our Kafka messages beside those of the crate `kafka-protocol`, which come from the same schemas by another way:
+//! Compares Headwater's Kafka messages with those of the `kafka-protocol` crate (the oracle), an independent
+//! implementation of the same schemas:
 //!
 //! ```text
 //! cargo test --manifest-path tests/interop/oracle/Cargo.toml
 //! ```
 //!
-//! For every version of every message that we serve, both must have the same defaults and the same headers, and bytes
-//! that we write must come back from the oracle as they were, and be read by us as what was written. Then it measures
-//! how much memory a stranger's bytes can take. In the field a difference here is a client that reads rubbish.
+//! For every supported version of every message, both implementations must have the same defaults and header versions.
+//! The oracle must decode and re-encode our bytes unchanged, and we must decode the result to the original message. A
+//! difference means that a real client could misread a message.
+//!
+//! The program also measures how much memory the decoding of untrusted bytes can allocate.
 #![cfg_attr(not(test), allow(dead_code, unused))]
 
 #[cfg(not(test))]
-compile_error!("`cargo test` runs this: it needs the samples, which are compiled for tests only");
+compile_error!("run this package with `cargo test`: it needs sample messages that are compiled only for tests");
 
-#[allow(unused, reason = "not all of it is used here")]
+#[allow(unused, reason = "only part of the included module is used")]
 #[macro_use]
 #[path = "../../../../src/kafka/protocol/messages/mod.rs"]
 mod messages;
-#[allow(unused, reason = "not all of it is used here")]
+#[allow(unused, reason = "only part of the included module is used")]
 #[path = "../../../../src/kafka/protocol/wire.rs"]
 mod wire;
 
@@ -35,7 +38,8 @@ use wire::{Message, Reader, Writer};
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;
 
-/// Versions that the oracle does not know. They were compared with Kafka's own Java classes, as all others, by hand.
+/// Message versions that the oracle does not support. Like all other versions, they were compared with Kafka's Java
+/// classes outside this test.
 const NOT_KNOWN: [(&str, i16); 10] = [
     ("ListOffsetsRequest", 11),
     ("ListOffsetsResponse", 11),
@@ -49,18 +53,18 @@ const NOT_KNOWN: [(&str, i16); 10] = [
     ("ShareAcknowledgeResponse", 2),
 ];
 
-/// Samples of each message in each version.
+/// Number of random samples for each version of each message.
 const SAMPLES: u64 = 300;
 
-/// What a message may take in memory: so many times its bytes on the wire, and something to begin with. Four empty
-/// texts are 3 to 5 bytes on the wire and 96 in memory, and an array has up to twice the room it needs.
+/// Limit on the memory that a decoded message may use: `TIMES_MAX` times its wire size, plus [`BASE_MAX`]. Four empty
+/// strings take 3 to 5 bytes on the wire and 96 in memory, and an array's capacity can be twice its length.
 const TIMES_MAX: usize = 80;
 const BASE_MAX: usize = 64 << 10;
 
-/// How each API and version did.
+/// Results of the comparison, by API and version.
 #[derive(Default)]
 struct Verdicts {
-    /// How many of request and response agree.
+    /// For each API key and version, the number of messages (request and response) that match the oracle: 1 or 2.
     agreed: BTreeMap<(i16, i16), u8>,
     differing: Vec<String>,
 }
@@ -71,7 +75,7 @@ impl Verdicts {
             (Ok(()), false) => *self.agreed.entry((key, version)).or_default() += 1,
             (Err(_), true) => println!("not known to the oracle: {name} {version}"),
             (Err(difference), false) => self.differing.push(format!("{name} {version}: {difference}")),
-            (Ok(()), true) => self.differing.push(format!("{name} {version}: the oracle knows it now")),
+            (Ok(()), true) => self.differing.push(format!("{name} {version}: now supported; remove from NOT_KNOWN")),
         }
     }
 }
@@ -82,7 +86,7 @@ fn written<'a>(message: &impl Message<'a>, version: i16) -> Vec<u8> {
     writer.finish().to_vec()
 }
 
-/// Bytes from a seed, as many as the largest sample takes.
+/// Returns up to 1,499 pseudo-random bytes derived from `seed`, from which a sample message is generated.
 fn entropy(seed: u64) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut next = || {
@@ -94,15 +98,16 @@ fn entropy(seed: u64) -> Vec<u8> {
     (0..seed % 1500).map(|_| next()).collect()
 }
 
-/// The oracle reads our bytes and writes them again.
+/// Decodes `bytes` with the oracle and returns the oracle's encoding of the result.
 fn through<T: Encodable + Decodable>(bytes: &[u8], version: i16) -> Result<Vec<u8>, String> {
     let mut rest = Bytes::copy_from_slice(bytes);
-    let message = T::decode(&mut rest, version).map_err(|error| format!("it cannot read {bytes:02x?}: {error}"))?;
+    let message =
+        T::decode(&mut rest, version).map_err(|error| format!("the oracle cannot decode {bytes:02x?}: {error}"))?;
     if !rest.is_empty() {
-        return Err(format!("it leaves {} bytes of {bytes:02x?}", rest.len()));
+        return Err(format!("the oracle left {} bytes of {bytes:02x?} unread", rest.len()));
     }
     let mut again = BytesMut::new();
-    message.encode(&mut again, version).map_err(|error| format!("it cannot write what it read: {error}"))?;
+    message.encode(&mut again, version).map_err(|error| format!("the oracle cannot re-encode: {error}"))?;
     Ok(again.to_vec())
 }
 
@@ -115,19 +120,19 @@ macro_rules! compare {
                     let verdict = || -> Result<(), String> {
                         let theirs = oracle::$message::VERSIONS;
                         if !(theirs.min..=theirs.max).contains(&version) {
-                            return Err(format!("it has only {} to {}", theirs.min, theirs.max));
+                            return Err(format!("the oracle supports only versions {} to {}", theirs.min, theirs.max));
                         }
                         let is_flexible = version >= $module::$message::FLEXIBLE_FROM;
                         let header = if name.ends_with("Request") { 1 + i16::from(is_flexible) }
                             else { i16::from(is_flexible && name != "ApiVersionsResponse") };
                         if oracle::$message::header_version(version) != header {
-                            return Err(format!("its header has not version {header}"));
+                            return Err(format!("the oracle's header version is not {header}"));
                         }
                         let mut default = BytesMut::new();
                         oracle::$message::default().encode(&mut default, version).map_err(|error| error.to_string())?;
                         let ours = written(&$module::$message::default(), version);
                         if default[..] != ours[..] {
-                            return Err(format!("its default is {:02x?}, ours {ours:02x?}", &default[..]));
+                            return Err(format!("the oracle's default is {:02x?}, ours {ours:02x?}", &default[..]));
                         }
                         for seed in 0..SAMPLES {
                             let entropy = entropy(seed);
@@ -135,10 +140,10 @@ macro_rules! compare {
                             let bytes = written(&sample, version);
                             let again = through::<oracle::$message>(&bytes, version)?;
                             if again != bytes {
-                                return Err(format!("of {bytes:02x?} it makes {again:02x?}, seed {seed}"));
+                                return Err(format!("the oracle re-encodes {bytes:02x?} as {again:02x?}, seed {seed}"));
                             }
                             if $module::$message::read(&mut Reader::new(&again), version).as_ref() != Ok(&sample) {
-                                return Err(format!("we read {again:02x?} otherwise, seed {seed}"));
+                                return Err(format!("{again:02x?} does not decode to the sample, seed {seed}"));
                             }
                         }
                         Ok(())
@@ -153,7 +158,8 @@ every_message!(compare);
 
 macro_rules! measure {
     ($($module:ident::$message:ident)*) => {
-        /// The most that bytes have taken in memory for each byte of theirs, beyond [`BASE_MAX`].
+        /// Decodes `bytes` as every version of every message. Returns the highest ratio of allocated bytes (beyond
+        /// [`BASE_MAX`]) to input bytes, with the message and version that caused it.
         fn measure(bytes: &[u8]) -> (f64, &'static str, i16) {
             let mut worst = (0.0, "", 0);
             $(for version in $module::$message::VERSIONS {
@@ -172,11 +178,11 @@ macro_rules! measure {
 }
 every_message!(measure);
 
-/// Bodies that mean to take memory: counts as high as they can be, and elements as small as they can be.
+/// Returns message bodies designed to maximize allocation: very large array counts with very small elements.
 fn greedy() -> impl Iterator<Item = Vec<u8>> {
     let len = 1_usize << 17;
     let fill = [0_u8, 1, 2, 0x7f, 0xff].into_iter().map(move |byte| vec![byte; len]);
-    // A plain count for each place where an array may begin, and as a varint.
+    // A large count, as a 32-bit integer or a varint, at each offset where an array may start.
     let counts = (0..48).flat_map(move |at| {
         [&(len as i32 / 12).to_be_bytes()[..], &[0xff, 0xff, 0x03], &[0x80, 0x80, 0x02]].map(|count| {
             let mut body = vec![0; len];
@@ -184,7 +190,7 @@ fn greedy() -> impl Iterator<Item = Vec<u8>> {
             body
         })
     });
-    // The smallest structs there are: an empty text or array, and no tagged fields.
+    // Arrays of the smallest possible structs: empty strings or arrays, and no tagged fields.
     let small = [&[0, 0][..], &[1, 0], &[1, 1, 0], &[1, 1, 1, 0]].into_iter().flat_map(move |element| {
         let count = (len / element.len()) as u32;
         let varint = [count as u8 | 0x80, (count >> 7) as u8 | 0x80, (count >> 14) as u8];
@@ -203,7 +209,7 @@ fn main() -> ExitCode {
     }
     let worst = greedy().map(|body| measure(&body)).max_by(|a, b| a.0.total_cmp(&b.0)).expect("there are bodies");
     let (times, message, version) = worst;
-    println!("at most {times:.1} bytes are allocated for each that is read: {message} {version}");
+    println!("at most {times:.1} bytes are allocated per input byte: {message} {version}");
     let is_bounded = times <= TIMES_MAX as f64;
     if verdicts.differing.is_empty() && is_bounded { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
