@@ -1,4 +1,4 @@
-//! DescribeAcls, CreateAcls and DeleteAcls: who may do what, as Kafka's admin clients read and change it.
+//! Handlers for DescribeAcls, CreateAcls and DeleteAcls.
 
 use std::borrow::Cow;
 
@@ -15,14 +15,14 @@ use crate::kafka::protocol::messages::acls::{
     DescribeAclsResource, DescribeAclsResponse,
 };
 
-/// In a filter, whatever it is.
+/// Kafka's filter code that matches any value.
 const ANY: i8 = 1;
-/// In a filter, the patterns that a resource of the name fits.
+/// Kafka's filter pattern type `MATCH`: selects every pattern that applies to a resource with the given name.
 const MATCH: i8 = 2;
-/// How Kafka writes that an ACL is for every host.
+/// Kafka's host value for an ACL that applies to all hosts.
 const EVERYWHERE: &str = "*";
 
-/// Answers DescribeAcls, resource by resource.
+/// Handles DescribeAcls, grouping the matching ACLs by resource pattern.
 pub(crate) async fn describe_acls(
     session: &Session,
     request: DescribeAclsRequest<'_>,
@@ -72,7 +72,7 @@ fn host_of(acl: &Acl) -> Cow<'static, str> {
     acl.host.map_or(EVERYWHERE.into(), |host| host.to_string().into())
 }
 
-/// Answers CreateAcls: those that can be are added together, the others refused for themselves.
+/// Handles CreateAcls. The valid ACLs are added together, and each invalid one gets its own error.
 pub(crate) async fn create_acls(
     session: &Session,
     request: CreateAclsRequest<'_>,
@@ -90,10 +90,10 @@ pub(crate) async fn create_acls(
     Some(CreateAclsResponse { results: wanted.into_iter().map(result).collect(), ..Default::default() })
 }
 
-/// An ACL as it is on the wire.
+/// Converts an ACL from its wire form.
 ///
 /// # Errors
-/// Says what cannot be about anything here.
+/// Names the field that is invalid or unsupported.
 pub(crate) fn read(creation: &AclCreation<'_>) -> Result<Acl, Refused> {
     let resource = ResourcePattern {
         kind: known(creation.resource_type, "resourceType", ResourceKind::from_code)?,
@@ -102,7 +102,7 @@ pub(crate) fn read(creation: &AclCreation<'_>) -> Result<Acl, Refused> {
     };
     let host = match &*creation.host {
         EVERYWHERE => None,
-        host => Some(host.parse().map_err(|_| invalid(format!("Invalid host {host}: it is an IP address, or *")))?),
+        host => Some(host.parse().map_err(|_| invalid(format!("Invalid host {host}: expected an IP address or *")))?),
     };
     let acl = Acl {
         resource,
@@ -119,7 +119,7 @@ pub(crate) fn read(creation: &AclCreation<'_>) -> Result<Acl, Refused> {
     Ok(acl)
 }
 
-/// The same the other way round.
+/// Converts an ACL to its wire form.
 #[cfg(feature = "cli")]
 pub(crate) fn creation(acl: &Acl) -> AclCreation<'static> {
     let AclDescription { principal, host, operation, permission_type, .. } = described(acl);
@@ -135,7 +135,7 @@ pub(crate) fn creation(acl: &Acl) -> AclCreation<'static> {
     }
 }
 
-/// Answers DeleteAcls: for each filter, what has gone.
+/// Handles DeleteAcls, returning the deleted ACLs for each filter.
 pub(crate) async fn delete_acls(
     session: &Session,
     request: DeleteAclsRequest<'_>,
@@ -178,7 +178,7 @@ fn gone(acl: &Acl) -> DeleteAclsMatchingAcl<'static> {
     }
 }
 
-/// Refuses those who may not, and all but super users while nobody is asked about anything.
+/// Authorizes an ACL request. While authorization is not enabled, only super users are allowed.
 fn check_allowed(session: &Session, operation: Operation) -> Result<(), Refused> {
     check(session, operation, &Resource::CLUSTER).map_err(denied)?;
     let guard = &session.registry().home().guard;
@@ -205,7 +205,7 @@ fn known<T>(code: i8, what: &str, find: impl Fn(u8) -> Option<T>) -> Result<T, R
     u8::try_from(code).ok().and_then(find).ok_or_else(|| invalid(format!("Invalid {what} {code}")))
 }
 
-/// The fields of a filter, as they came.
+/// The raw wire fields of an ACL filter.
 struct Fields<'a> {
     resource_type: i8,
     name: Option<&'a str>,
@@ -216,7 +216,7 @@ struct Fields<'a> {
     permission_type: i8,
 }
 
-/// Which ACLs are meant; `None` is any.
+/// A parsed ACL filter. A `None` field matches any value.
 struct Filter<'a> {
     kind: Option<ResourceKind>,
     name: Option<&'a str>,
@@ -227,10 +227,10 @@ struct Filter<'a> {
     permission: Option<Permission>,
 }
 
-/// Which patterns a filter's name means.
+/// The way in which an ACL filter's name selects resource patterns.
 enum Patterns {
     Named,
-    /// Those that a resource of that name fits.
+    /// Selects the patterns that apply to a resource with the filter's name.
     Fitting,
     NamedSo(NameMatch),
 }

@@ -1,4 +1,4 @@
-//! Members of consumer groups that speak Kafka's classic protocol.
+//! Handlers for FindCoordinator and the classic group protocol: JoinGroup, SyncGroup, Heartbeat and LeaveGroup.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::kafka::protocol::messages::groups::{
     MemberIdentity, MemberResponse, SyncGroupRequest, SyncGroupResponse,
 };
 
-/// Which broker looks after a group, or after a transaction: one for all of them.
+/// Handles FindCoordinator. A single node coordinates all groups and transactions.
 pub(crate) async fn find_coordinator(
     session: &Session,
     request: FindCoordinatorRequest<'_>,
@@ -63,7 +63,7 @@ pub(crate) async fn find_coordinator(
     Some(FindCoordinatorResponse { coordinators, ..Default::default() })
 }
 
-/// Joins a group, or joins it anew. Answered when all others have, too.
+/// Handles JoinGroup. The response is held until the other members have joined.
 pub(crate) async fn join_group(
     session: &Session,
     request: JoinGroupRequest<'_>,
@@ -102,7 +102,7 @@ pub(crate) async fn join_group(
         protocols,
         topics: subscription.unwrap_or_default().topics,
     };
-    // They are read when the first one asks, from the disk.
+    // The first request loads the group state from disk.
     if let Err(error) = session.blocking(|| session.groups().prepare_store()).await {
         return refused(code(&error), member_id);
     }
@@ -118,7 +118,7 @@ pub(crate) async fn join_group(
     }
 }
 
-/// Asks for a share; the leader brings all. Answered when it has.
+/// Handles SyncGroup. The response is held until the leader has supplied the assignments.
 pub(crate) async fn sync_group(
     session: &Session,
     request: SyncGroupRequest<'_>,
@@ -154,7 +154,7 @@ pub(crate) async fn sync_group(
     })
 }
 
-/// A member lives, and hears whether it is to join anew.
+/// Handles Heartbeat: extends the member's session, and reports whether the member must rejoin.
 pub(crate) async fn heartbeat(
     session: &Session,
     request: HeartbeatRequest<'_>,
@@ -173,7 +173,7 @@ pub(crate) async fn heartbeat(
     Some(HeartbeatResponse { error_code: heard.err().unwrap_or(0), ..Default::default() })
 }
 
-/// Members leave.
+/// Handles LeaveGroup for one or more members.
 pub(crate) async fn leave_group(
     session: &Session,
     request: LeaveGroupRequest<'_>,
@@ -217,22 +217,22 @@ pub(crate) async fn find_group(session: &Session, name: &str) -> Result<Arc<Clie
     groups.find(name).ok_or(error_code::UNKNOWN_MEMBER_ID)
 }
 
-/// Ways of sharing out that a member may know. Clients have one to four; each is looked for with all other members.
+/// Maximum number of assignment protocols per member. Clients send one to four, and each is compared with all members.
 const PROTOCOLS_MAX: usize = 64;
-/// Kafka's `group.max.session.timeout.ms`. There is no minimum: a client that is late harms itself.
+/// Kafka's `group.max.session.timeout.ms`. There is no minimum, because a short timeout mainly harms the client itself.
 const SESSION_TIMEOUT_MAX: Duration = Duration::from_secs(30 * 60);
 
 fn timeout(ms: i32) -> Option<Duration> {
     u64::try_from(ms).ok().filter(|ms| *ms > 0).map(Duration::from_millis)
 }
 
-/// Who the session's client is, for people.
+/// Returns the client ID and host to show in group descriptions.
 pub(crate) fn client(session: &Session) -> Client {
-    // The slash is Kafka's.
+    // Kafka also prefixes the host with a slash.
     Client { id: short(session.client_id()).into(), host: format!("/{}", session.peer().ip()) }
 }
 
-/// A name for a new member: what people know it by, and what nobody else has.
+/// Generates a unique member ID, prefixed with the instance ID or the client ID.
 pub(crate) fn fresh_id(session: &Session, instance: Option<&str>) -> String {
     let fs = &session.registry().home().fs;
     let (high, low) = (fs.random(), fs.random());
@@ -240,12 +240,12 @@ pub(crate) fn fresh_id(session: &Session, instance: Option<&str>) -> String {
     format!("{}-{a:08x}-{b:04x}-{c:04x}-{d:04x}-{e:012x}", short(instance.unwrap_or(session.client_id())))
 }
 
-/// A name of somebody's own choice, as far as it is kept.
+/// Truncates a client-supplied name to 249 bytes.
 fn short(name: &str) -> &str {
     &name[..name.floor_char_boundary(249)]
 }
 
-/// Why clients cannot read for a group, or commit.
+/// Returns the Kafka error code for a failed group request or offset commit.
 pub(crate) fn code(error: &Error) -> i16 {
     error_code::coordinator_code(error)
 }
@@ -255,7 +255,7 @@ fn outcome<T>(result: Result<Result<T, Refusal>>) -> Result<T, i16> {
 }
 
 impl Refusal {
-    /// Kafka's number for it.
+    /// Returns the Kafka error code for this error.
     pub(crate) fn code(&self) -> i16 {
         match self {
             Self::UnknownMember => error_code::UNKNOWN_MEMBER_ID,
@@ -283,7 +283,7 @@ impl From<Joined> for JoinGroupResponse<'static> {
             protocol_type: Some(joined.protocol_type.into()),
             protocol_name: Some(joined.protocol.into()),
             leader: joined.leader.into(),
-            // Older clients share out for nothing: what they bring is passed over.
+            // Older clients lack this field and compute an assignment, which the broker ignores.
             skip_assignment: joined.keeps_shares,
             member_id: joined.member.into(),
             members: members.collect(),

@@ -1,7 +1,7 @@
-//! DescribeConfigs, AlterConfigs and IncrementalAlterConfigs: settings as Kafka's admin clients read and change them.
+//! Handlers for DescribeConfigs, AlterConfigs and IncrementalAlterConfigs.
 //!
-//! Names, parsing and limits are those of `config`. Here is what Kafka has besides: how it writes "no limit", what a
-//! setting's type is called, and settings that every client knows and that have nothing to decide here.
+//! Setting names, parsing and limits come from [`TopicConfig`]. This module adds the Kafka-specific parts: the values
+//! for "no limit", the type of each setting, and the Kafka settings that are accepted but have no effect.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -22,22 +22,22 @@ use crate::kafka::protocol::messages::configs::{
 };
 use crate::kafka::protocol::messages::topics::CreatableTopicConfigs;
 
-/// Kafka's numbers for kinds of resources.
+/// Kafka's codes for resource types.
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
 
-/// Kafka's numbers for where a value comes from.
+/// Kafka's codes for the source of a config value.
 const SET_FOR_THE_TOPIC: i8 = 1;
 const SET_AT_START: i8 = 4;
 const DEFAULT: i8 = 5;
 
-/// Kafka's numbers for what an incremental change does.
+/// Kafka's codes for the operations of IncrementalAlterConfigs.
 const SET: i8 = 0;
 const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
-/// A request, or a part of one, that is refused: what the client is told.
+/// The error code and message for a rejected request, or for one rejected item in a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Refused {
     pub(crate) code: i16,
@@ -56,12 +56,12 @@ impl From<Error> for Refused {
     }
 }
 
-/// What a client is told that may not do what it asks for.
+/// Builds the error for a failed authorization.
 pub(crate) fn denied(code: i16) -> Refused {
     Refused::new(code, "Authorization failed.")
 }
 
-/// What Kafka calls the type of a setting, with its number.
+/// The type of a setting, with Kafka's wire code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Kind {
     Boolean = 1,
@@ -73,7 +73,7 @@ enum Kind {
 }
 
 impl Kind {
-    /// Whether a text is of this kind.
+    /// Returns whether `text` is a valid value of this type.
     fn allows(self, text: &str) -> bool {
         match self {
             Self::Boolean => matches!(text, "true" | "false"),
@@ -84,13 +84,13 @@ impl Kind {
     }
 }
 
-/// A setting of Kafka's that clients and suites send as a matter of course, and that changes nothing here. It is taken,
-/// so that they work; whoever asks is told the value that holds.
+/// A Kafka topic setting that has no effect here. It is accepted because clients and test suites routinely send it.
+/// DescribeConfigs always reports the fixed value.
 struct Idle {
     name: &'static str,
     kind: Kind,
     value: &'static str,
-    /// Other values would promise what nobody keeps.
+    /// Whether other values are rejected, because they would promise behaviour that is not implemented.
     is_only_value: bool,
     why: &'static str,
 }
@@ -103,34 +103,34 @@ const fn only(name: &'static str, kind: Kind, value: &'static str, why: &'static
     Idle { name, kind, value, is_only_value: true, why }
 }
 
-/// Kafka's "no limit" for some of its numbers; the others have -1.
+/// Kafka's value for "no limit" in some settings. Other settings use -1.
 const LONG_MAX: &str = "9223372036854775807";
 
 const IDLE: [Idle; 21] = [
-    idle("compression.type", Kind::Text, "producer", "Batches are kept as their producers have compressed them."),
-    idle("compression.gzip.level", Kind::Int, "-1", "Batches are kept as their producers have compressed them."),
-    idle("compression.lz4.level", Kind::Int, "9", "Batches are kept as their producers have compressed them."),
-    idle("compression.zstd.level", Kind::Int, "3", "Batches are kept as their producers have compressed them."),
-    idle("min.insync.replicas", Kind::Int, "1", "There is one replica."),
-    idle("unclean.leader.election.enable", Kind::Boolean, "false", "There is one replica."),
-    idle("leader.replication.throttled.replicas", Kind::List, "", "There is one replica."),
-    idle("follower.replication.throttled.replicas", Kind::List, "", "There is one replica."),
-    idle("index.interval.bytes", Kind::Int, "4096", "Indexes look after themselves."),
-    idle("segment.index.bytes", Kind::Int, "10485760", "Indexes look after themselves."),
-    idle("segment.jitter.ms", Kind::Long, "0", "Segments begin when they are due."),
-    idle("preallocate", Kind::Boolean, "true", "Segments always have their room on the disk."),
-    idle("file.delete.delay.ms", Kind::Long, "0", "What is let go of is removed at once."),
-    idle("message.format.version", Kind::Text, "3.0-IV1", "There is one format."),
-    idle("message.downconversion.enable", Kind::Boolean, "false", "There is one format."),
-    only("message.timestamp.type", Kind::Text, "CreateTime", "Timestamps are taken as they come."),
-    only("remote.storage.enable", Kind::Boolean, "false", "All records are on this machine."),
-    idle("remote.copy.disable", Kind::Boolean, "false", "All records are on this machine."),
-    idle("remote.log.delete.on.disable", Kind::Boolean, "false", "All records are on this machine."),
-    idle("local.retention.bytes", Kind::Long, "-2", "All records are on this machine."),
-    idle("local.retention.ms", Kind::Long, "-2", "All records are on this machine."),
+    idle("compression.type", Kind::Text, "producer", "Batches are stored as the producer compressed them."),
+    idle("compression.gzip.level", Kind::Int, "-1", "Batches are stored as the producer compressed them."),
+    idle("compression.lz4.level", Kind::Int, "9", "Batches are stored as the producer compressed them."),
+    idle("compression.zstd.level", Kind::Int, "3", "Batches are stored as the producer compressed them."),
+    idle("min.insync.replicas", Kind::Int, "1", "A cluster commits every write on a quorum of replicas."),
+    idle("unclean.leader.election.enable", Kind::Boolean, "false", "Raft elects only up-to-date replicas."),
+    idle("leader.replication.throttled.replicas", Kind::List, "", "Replication is not throttled per topic."),
+    idle("follower.replication.throttled.replicas", Kind::List, "", "Replication is not throttled per topic."),
+    idle("index.interval.bytes", Kind::Int, "4096", "Indexes are managed automatically."),
+    idle("segment.index.bytes", Kind::Int, "10485760", "Indexes are managed automatically."),
+    idle("segment.jitter.ms", Kind::Long, "0", "Segments roll without jitter."),
+    idle("preallocate", Kind::Boolean, "true", "Segments are always preallocated."),
+    idle("file.delete.delay.ms", Kind::Long, "0", "Segment files are deleted without a delay."),
+    idle("message.format.version", Kind::Text, "3.0-IV1", "Only record format v2 is supported."),
+    idle("message.downconversion.enable", Kind::Boolean, "false", "Only record format v2 is supported."),
+    only("message.timestamp.type", Kind::Text, "CreateTime", "Records keep the producer's timestamps."),
+    only("remote.storage.enable", Kind::Boolean, "false", "Tiered storage is not supported."),
+    idle("remote.copy.disable", Kind::Boolean, "false", "Tiered storage is not supported."),
+    idle("remote.log.delete.on.disable", Kind::Boolean, "false", "Tiered storage is not supported."),
+    idle("local.retention.bytes", Kind::Long, "-2", "Tiered storage is not supported."),
+    idle("local.retention.ms", Kind::Long, "-2", "Tiered storage is not supported."),
 ];
 
-/// The type that a setting of `config` has in Kafka.
+/// Returns the Kafka type of the topic setting `name`.
 fn kind(name: &str) -> Kind {
     match name {
         "segment.bytes" | "max.message.bytes" | "disk.priority" => Kind::Int,
@@ -141,7 +141,8 @@ fn kind(name: &str) -> Kind {
     }
 }
 
-/// A topic's settings but for the number of its partitions, which is none to Kafka, in Kafka's words.
+/// Returns a topic's settings with values in Kafka's notation. Omits the partition count, which is not a setting in
+/// Kafka.
 fn entries(config: &TopicConfig) -> impl Iterator<Item = (&'static str, String)> + use<> {
     let settings = config.entries().into_iter().filter(|(name, _)| *name != PARTITIONS);
     settings.map(|(name, value)| match (value.as_str(), name) {
@@ -168,21 +169,21 @@ fn defaults() -> impl Iterator<Item = (&'static str, String)> {
 const ATOMIC_BATCHES: &str = "atomic.batches";
 const PARTITIONS: &str = "partitions";
 
-/// A change of one setting.
+/// A change to one topic setting.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Change {
     Set(String),
-    /// Back to the default.
+    /// Resets the setting to its default.
     Reset,
-    /// One more in a list.
+    /// Adds an item to a list setting.
     Append(String),
-    /// One less in a list.
+    /// Removes an item from a list setting.
     Subtract(String),
 }
 
-/// The settings that `before` becomes by some changes, within the limits.
+/// Returns the configuration that results from applying `changes` to `before`, after validating it.
 ///
-/// Kafka allows smaller segments than this broker has. A `segment.bytes` below the minimum is raised to it.
+/// Kafka allows smaller segments than this broker does. A `segment.bytes` below the minimum is raised to the minimum.
 pub(crate) fn changed<'a>(
     before: &TopicConfig,
     changes: impl IntoIterator<Item = (&'a str, Change)>,
@@ -239,7 +240,7 @@ fn current(config: &TopicConfig, name: &str) -> String {
     entries(config).find(|(entry, _)| *entry == name).map(|(_, value)| value).unwrap_or_default()
 }
 
-/// A new topic's settings, as its maker is told.
+/// Returns a new topic's settings for the CreateTopics response.
 pub(crate) fn created(config: &TopicConfig) -> Vec<CreatableTopicConfigs<'static>> {
     let told = |entry: DescribeConfigsResourceResult<'static>| CreatableTopicConfigs {
         name: entry.name,
@@ -251,7 +252,7 @@ pub(crate) fn created(config: &TopicConfig) -> Vec<CreatableTopicConfigs<'static
     topic_entries(config).map(told).collect()
 }
 
-/// What a response says about something that was done or refused.
+/// Converts a result to the error code and error message of a response.
 pub(crate) fn outcome(done: Result<(), Refused>) -> (i16, Option<Cow<'static, str>>) {
     match done {
         Ok(()) => (0, None),
@@ -259,7 +260,7 @@ pub(crate) fn outcome(done: Result<(), Refused>) -> (i16, Option<Cow<'static, st
     }
 }
 
-/// Answers DescribeConfigs.
+/// Handles DescribeConfigs.
 pub(crate) async fn describe_configs(
     session: &Session,
     request: DescribeConfigsRequest<'_>,
@@ -275,7 +276,7 @@ pub(crate) async fn describe_configs(
         });
         let (entries, refused) = entries.map_or_else(|refused| (Vec::new(), Err(refused)), |entries| (entries, Ok(())));
         let (error_code, error_message) = outcome(refused);
-        // None named, be it by null or by an empty list, is all.
+        // A null or empty key list selects all settings.
         let keys = resource.configuration_keys.unwrap_or_default();
         let is_wanted = |name: &str| keys.is_empty() || keys.iter().any(|key| key == name);
         let mut configs: Vec<_> = entries.into_iter().filter(|entry| is_wanted(&entry.name)).collect();
@@ -299,7 +300,7 @@ pub(crate) async fn describe_configs(
     Some(DescribeConfigsResponse { results: results.collect(), ..Default::default() })
 }
 
-/// Topics have permissions of their own; a broker's settings are the cluster's.
+/// Authorizes a config operation: against the topic for topic settings, and against the cluster for broker settings.
 fn check_allowed(session: &Session, operation: Operation, resource_type: i8, name: &str) -> Result<(), Refused> {
     let resource = match resource_type {
         TOPIC => Resource::topic(name),
@@ -312,7 +313,7 @@ fn unsupported(resource_type: i8) -> Refused {
     Refused::new(error_code::INVALID_REQUEST, format!("Unsupported resource type {resource_type}"))
 }
 
-/// The settings that a topic has now.
+/// Returns the current configuration of a topic.
 fn topic_config(registry: &Registry, name: &str) -> Result<Arc<TopicConfig>, Refused> {
     let name =
         TopicName::new(name).map_err(|error| Refused::new(error_code::INVALID_TOPIC_EXCEPTION, error.to_string()))?;
@@ -359,10 +360,10 @@ fn synonym(name: &'static str, value: &str, source: i8) -> DescribeConfigsSynony
     DescribeConfigsSynonym { name: name.into(), value: Some(value.to_owned().into()), source, ..Default::default() }
 }
 
-/// What tools ask a broker for. It cannot be changed over the port.
+/// Returns the broker settings that admin tools expect. They are read-only over the Kafka protocol.
 fn broker_entries(session: &Session, name: &str) -> Result<Vec<DescribeConfigsResourceResult<'static>>, Refused> {
     let node = session.node_id().to_string();
-    // An empty name stands for the defaults of all brokers, of which none are kept.
+    // An empty name selects the cluster-wide broker defaults, and there are none.
     if name.is_empty() {
         return Ok(Vec::new());
     }
@@ -394,7 +395,7 @@ fn broker_entries(session: &Session, name: &str) -> Result<Vec<DescribeConfigsRe
     Ok(described.collect())
 }
 
-/// Answers AlterConfigs: what a topic's settings are from now on; those that are not named get their defaults.
+/// Handles AlterConfigs, which replaces a topic's configuration. Omitted settings are reset to their defaults.
 pub(crate) async fn alter_configs(
     session: &Session,
     request: AlterConfigsRequest<'_>,
@@ -412,7 +413,7 @@ pub(crate) async fn alter_configs(
     Some(AlterConfigsResponse { responses, ..Default::default() })
 }
 
-/// Answers IncrementalAlterConfigs: single settings are changed, the others stay.
+/// Handles IncrementalAlterConfigs, which changes only the listed settings.
 pub(crate) async fn incremental_alter_configs(
     session: &Session,
     request: IncrementalAlterConfigsRequest<'_>,
@@ -439,7 +440,7 @@ pub(crate) async fn incremental_alter_configs(
     Some(IncrementalAlterConfigsResponse { responses, ..Default::default() })
 }
 
-/// Changes one thing's settings, or only says whether it could be done.
+/// Changes the settings of one resource, or only validates the change.
 async fn alter(
     session: &Session,
     (resource_type, resource_name): (i8, &str),
@@ -452,7 +453,7 @@ async fn alter(
         match resource_type {
             TOPIC => {}
             BROKER => {
-                let message = "A broker's settings are given when it is opened, and cannot be altered over the port.";
+                let message = "Broker settings cannot be altered at run time. Set them when the broker is started.";
                 return Err(Refused::new(error_code::INVALID_REQUEST, message));
             }
             other => return Err(unsupported(other)),
@@ -469,7 +470,7 @@ async fn alter(
         if is_trial {
             return Ok(());
         }
-        // Somebody else may alter it meanwhile, so that the changes do not go together any more.
+        // Validate again: a concurrent change may have made the combined settings invalid.
         let mut refused = None;
         session.topic(resource_name)?.alter(|config| match after(config) {
             Ok(after) => (*config, refused) = (after, None),
@@ -516,7 +517,7 @@ mod tests {
         Session::for_test(&broker)
     }
 
-    /// Sets everything anew.
+    /// Replaces the whole configuration with AlterConfigs.
     fn anew(session: &Session, configs: &[(&'static str, &'static str)], validate_only: bool) -> i16 {
         let config = |(name, value): &(&'static str, &'static str)| AlterableConfig {
             name: (*name).into(),
@@ -545,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_s_settings_are_described_in_kafka_s_words() {
+    fn topic_settings_are_described_in_kafka_notation() {
         let session = session();
         assert_eq!(value(&session, "retention.ms"), "-1");
         assert_eq!(value(&session, "flush.messages"), LONG_MAX);
@@ -561,7 +562,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_described_can_be_set_again_and_changes_nothing() {
+    fn setting_described_values_again_changes_nothing() {
         let session = session();
         assert_eq!(one(&session, "retention.bytes", SET, Some("1000000")), 0);
         let before = session.topic("a").unwrap().config();
@@ -589,7 +590,7 @@ mod tests {
 
     /// Tools that copy topics from one cluster to another send all that were changed there.
     #[test]
-    fn a_topic_can_have_every_setting_that_kafka_4_3_has() {
+    fn every_kafka_4_3_topic_setting_is_accepted() {
         let session = session();
         let settings = [
             "cleanup.policy=delete compression.gzip.level=-1 compression.lz4.level=9 compression.type=producer",
@@ -611,7 +612,7 @@ mod tests {
     }
 
     #[test]
-    fn altering_anew_resets_what_is_not_named_and_a_single_change_leaves_it() {
+    fn alter_resets_omitted_settings_but_incremental_keeps_them() {
         let session = session();
         assert_eq!(anew(&session, &[("retention.ms", "1000"), ("cleanup.policy", "compact")], false), 0);
         assert_eq!(one(&session, "retention.bytes", SET, Some("5")), 0);
@@ -623,14 +624,14 @@ mod tests {
         assert_eq!(one(&session, "retention.bytes", DELETE, None), 0);
         assert_eq!(value(&session, "retention.bytes"), "-1");
         assert_eq!(anew(&session, &[], true), 0);
-        assert_eq!(value(&session, "retention.ms"), "1000", "a trial changes nothing");
+        assert_eq!(value(&session, "retention.ms"), "1000", "validate_only changes nothing");
         assert_eq!(anew(&session, &[], false), 0);
         assert_eq!(value(&session, "retention.ms"), "-1");
         assert_eq!(session.topic("a").unwrap().config().partitions, 3);
     }
 
     #[test]
-    fn a_change_that_makes_no_sense_is_refused_and_changes_nothing() {
+    fn invalid_change_is_rejected_without_effect() {
         let session = session();
         let before = session.topic("a").unwrap().config();
         assert_eq!(one(&session, "retention.ms", SET, Some("soon")), error_code::INVALID_CONFIG);

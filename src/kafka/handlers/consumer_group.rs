@@ -1,4 +1,4 @@
-//! ConsumerGroupHeartbeat and ConsumerGroupDescribe: consumer groups by KIP-848.
+//! Handlers for ConsumerGroupHeartbeat and ConsumerGroupDescribe (KIP-848).
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +24,7 @@ use crate::kafka::protocol::messages::groups::{
     Assignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, TopicPartitions,
 };
 
-/// A member joins, lives or leaves, and hears what it should have.
+/// Handles ConsumerGroupHeartbeat, with which a member joins, stays in or leaves a group and receives its assignment.
 pub(crate) async fn consumer_group_heartbeat(
     session: &Session,
     request: ConsumerGroupHeartbeatRequest<'_>,
@@ -35,14 +35,14 @@ pub(crate) async fn consumer_group_heartbeat(
         Some(ConsumerGroupHeartbeatResponse { error_code, error_message, ..Default::default() })
     };
     if let Err(code) = check(session, Operation::Read, &Resource::group(&*request.group_id)) {
-        return refused(code, "the client may not read for this group");
+        return refused(code, "the client lacks the Read permission on this group");
     }
     let mut named = request.subscribed_topic_names.iter().flatten();
     if let Some(code) = named.find_map(|name| check(session, Operation::Describe, &Resource::topic(&**name)).err()) {
-        return refused(code, "the client may not describe all of these topics");
+        return refused(code, "the client lacks the Describe permission on a subscribed topic");
     }
     if request.group_id.is_empty() {
-        return refused(error_code::INVALID_GROUP_ID, "a group has a name");
+        return refused(error_code::INVALID_GROUP_ID, "the group ID must not be empty");
     }
     let epoch = request.member_epoch;
     let groups = ClientGroups::of(session);
@@ -63,18 +63,21 @@ pub(crate) async fn consumer_group_heartbeat(
                 member_epoch: epoch,
                 ..Default::default()
             }),
-            Err(code @ error_code::UNKNOWN_MEMBER_ID) => refused(code, "this group has no such member"),
-            Err(code) => refused(code, "the coordinator cannot serve the group now"),
+            Err(code @ error_code::UNKNOWN_MEMBER_ID) => refused(code, "the member ID is not in this group"),
+            Err(code) => refused(code, "the group coordinator is unavailable; retry"),
         };
     }
     if request.subscribed_topic_regex.is_some_and(|pattern| !pattern.is_empty()) {
-        return refused(error_code::INVALID_REGULAR_EXPRESSION, "topics are subscribed to by their names here");
+        return refused(
+            error_code::INVALID_REGULAR_EXPRESSION,
+            "regex subscriptions are not supported; list the topics",
+        );
     }
     let assignor = match request.server_assignor.as_deref() {
         None => None,
         Some("uniform") => Some(Assignor::CooperativeSticky),
         Some("range") => Some(Assignor::Range),
-        Some(_) => return refused(error_code::UNSUPPORTED_ASSIGNOR, "there are `uniform` and `range`"),
+        Some(_) => return refused(error_code::UNSUPPORTED_ASSIGNOR, "unknown assignor; use `uniform` or `range`"),
     };
     let member = match &*request.member_id {
         "" => fresh_id(session, None),
@@ -90,14 +93,14 @@ pub(crate) async fn consumer_group_heartbeat(
         assignor,
         owned: request.topic_partitions.map(|owned| owned.iter().flat_map(places).collect()),
     };
-    // They are read when the first one asks, from the disk.
+    // The first request loads the group state from disk.
     if let Err(error) = session.blocking(|| session.groups().prepare_store()).await {
         return refused(code(&error), &error.to_string());
     }
     if let Err(refusal) = groups.check_room()
         && beat.topics.is_some()
     {
-        return refused(refusal.code(), "members of groups take more memory than they may");
+        return refused(refusal.code(), "the memory limit for group members is reached; retry later");
     }
     match async { groups.find_or_make(&request.group_id)?.beat_durably(beat).await }.await {
         Ok(Ok(Heard { epoch, share })) => Some(ConsumerGroupHeartbeatResponse {
@@ -107,22 +110,22 @@ pub(crate) async fn consumer_group_heartbeat(
             assignment: share.map(|share| Assignment { topic_partitions: by_topic(&share), ..Default::default() }),
             ..Default::default()
         }),
-        Ok(Err(Fence::UnknownMember)) => refused(error_code::UNKNOWN_MEMBER_ID, "this group has no such member"),
-        Ok(Err(Fence::Epoch)) => refused(error_code::FENCED_MEMBER_EPOCH, "the member has another epoch by now"),
+        Ok(Err(Fence::UnknownMember)) => refused(error_code::UNKNOWN_MEMBER_ID, "unknown member ID; rejoin the group"),
+        Ok(Err(Fence::Epoch)) => refused(error_code::FENCED_MEMBER_EPOCH, "stale member epoch; rejoin the group"),
         Ok(Err(Fence::InstanceInUse)) => {
-            refused(error_code::UNRELEASED_INSTANCE_ID, "another member has this static name, and has not left")
+            refused(error_code::UNRELEASED_INSTANCE_ID, "another member is still using this group.instance.id")
         }
-        Ok(Err(Fence::Full)) => refused(error_code::GROUP_MAX_SIZE_REACHED, "the group has as many members as it may"),
+        Ok(Err(Fence::Full)) => refused(error_code::GROUP_MAX_SIZE_REACHED, "the group is at its maximum size"),
         Ok(Err(Fence::Incomplete)) => {
-            refused(error_code::INVALID_REQUEST, "who joins names its topics and a rebalance timeout")
+            refused(error_code::INVALID_REQUEST, "a joining member must send its topics and a rebalance timeout")
         }
         Err(error) => refused(code(&error), &error.to_string()),
     }
 }
 
-/// The epoch of a member that leaves for good. A static one that will be back says -2.
+/// Member epoch with which a member leaves permanently. A static member that will return sends -2.
 const LEAVES: i32 = -1;
-/// Kafka has clients come every 5 seconds. Sooner, partitions that somebody gives up are taken on sooner.
+/// Heartbeat interval given to clients. It is shorter than Kafka's 5 seconds, so that released partitions move sooner.
 const INTERVAL_MS: i32 = 1_000;
 
 fn places(topic: &TopicPartitions<'_>) -> impl Iterator<Item = TopicIdPartition> {
@@ -148,7 +151,8 @@ fn grouped<'a>(places: impl IntoIterator<Item = &'a TopicIdPartition>) -> BTreeM
     topics
 }
 
-/// Describes groups that have a member by this protocol. Of others clients ask by DescribeGroups.
+/// Handles ConsumerGroupDescribe for groups with a KIP-848 member. Clients fall back to DescribeGroups for other
+/// groups.
 pub(crate) async fn consumer_group_describe(
     session: &Session,
     request: ConsumerGroupDescribeRequest<'_>,

@@ -1,7 +1,7 @@
-//! Requests that are refused because a test wants it, or because they are another node's to answer: nothing is done, and
-//! each API says so in its own place.
+//! Builds an error response to a request without executing it, for injected faults and for `NOT_COORDINATOR`.
 //!
-//! Where a request names topics, those that a fault concerns are taken out of it; the others are served as ever.
+//! Each API has its own fields for the error code. If a request names topics, the topics that a fault applies to are
+//! removed from it, and the rest are handled normally.
 
 use std::borrow::Cow;
 
@@ -50,11 +50,11 @@ use crate::kafka::protocol::messages::transactions::{
 };
 use crate::kafka::protocol::wire::Message;
 
-/// Which topics a fault concerns.
+/// The topics that an injected fault applies to.
 #[derive(Debug)]
 pub(crate) enum Concerned<'a> {
     All,
-    /// A topic that there is not has no id.
+    /// A single topic. `id` is `None` if the topic does not exist.
     One {
         name: &'a str,
         id: Option<TopicId>,
@@ -69,7 +69,7 @@ impl<'a> Concerned<'a> {
         Self::One { name, id: entry.map(|entry| entry.id) }
     }
 
-    /// Whether a topic is meant, by its name or its id.
+    /// Returns whether the filter matches a topic given by name or by ID.
     fn has(&self, name: &str, id: [u8; 16]) -> bool {
         match self {
             Self::All => true,
@@ -80,43 +80,43 @@ impl<'a> Concerned<'a> {
     }
 }
 
-/// A request that can be refused.
+/// A request for which an error response can be built.
 pub(crate) trait Refuse<'a>: Message<'a> {
     type Response: Message<'static>;
-    /// Whether it says for which topics it is.
+    /// Whether the request can be rejected for individual topics.
     const NAMES_TOPICS: bool = false;
 
-    /// Says outright what it only implies.
+    /// Makes an implicit topic selection, such as "all topics", explicit.
     fn spell_out(&mut self, _: &Session) {}
 
-    /// The topics that it names, by name or by id.
+    /// Returns the topics in the request, each by name or by ID.
     fn topics(&self) -> Vec<(&str, [u8; 16])> {
         Vec::new()
     }
 
-    /// Whether a fault concerns it.
+    /// Returns whether the topic filter matches this request.
     fn is_concerned(&self, concerned: &Concerned<'_>) -> bool {
         matches!(concerned, Concerned::All) || self.topics().into_iter().any(|(name, id)| concerned.has(name, id))
     }
 
-    /// Takes out what a fault concerns, and gives the answer to that.
+    /// Removes the matching topics from the request, and returns the error response for them.
     fn refuse(&mut self, concerned: &Concerned<'_>, error_code: i16) -> Self::Response;
 
-    /// Whether there is something left to be served.
+    /// Returns whether part of the request remains to be handled after [`refuse`](Self::refuse).
     fn has_rest(&self) -> bool {
         !self.topics().is_empty()
     }
 
-    /// Puts what was refused behind what was served.
+    /// Appends the error response to the response for the topics that were handled.
     fn join(_served: &mut Self::Response, _refused: Self::Response) {}
 
-    /// Whether the client waits for an answer.
+    /// Returns whether the client expects a response.
     fn wants_answer(&self) -> bool {
         true
     }
 }
 
-/// Those that are refused as a whole, and say it at the top of the answer.
+/// Implements [`Refuse`] for requests that are rejected as a whole, with a top-level error code.
 macro_rules! refused_as_a_whole {
     ($($request:ident => $response:ident { $($field:ident: $value:expr)? };)*) => {$(
         impl<'a> Refuse<'a> for $request<'a> {
@@ -185,7 +185,7 @@ impl<'a> Refuse<'a> for FetchRequest<'a> {
     }
 
     fn refuse(&mut self, concerned: &Concerned<'_>, error_code: i16) -> Self::Response {
-        // An error is not kept waiting.
+        // Return the error immediately instead of waiting for records of the other topics.
         self.max_wait_ms = 0;
         let refused = self.topics.extract_if(.., |topic| concerned.has(&topic.topic, topic.topic_id));
         let partition = |asked: &FetchPartition<'_>| PartitionData {
@@ -240,7 +240,7 @@ impl<'a> Refuse<'a> for MetadataRequest<'a> {
     type Response = MetadataResponse<'static>;
     const NAMES_TOPICS: bool = true;
 
-    /// There is an error for each topic, so all are to be named.
+    /// Replaces "all topics" with a list, because the response reports errors per topic.
     fn spell_out(&mut self, session: &Session) {
         if self.topics.is_none() {
             let named = |name: TopicName| MetadataRequestTopic {
@@ -264,7 +264,7 @@ impl<'a> Refuse<'a> for MetadataRequest<'a> {
         let refused = self.topics.iter_mut().flat_map(|topics| topics.extract_if(.., is_refused));
         let topics = refused.map(|topic| MetadataResponseTopic {
             error_code,
-            // Older versions have no null.
+            // Older versions do not allow a null name.
             name: Some(owned(topic.name.unwrap_or_default())),
             topic_id: topic.topic_id,
             ..Default::default()
@@ -272,7 +272,7 @@ impl<'a> Refuse<'a> for MetadataRequest<'a> {
         MetadataResponse { topics: topics.collect(), ..Default::default() }
     }
 
-    /// Who the brokers are is said in any case.
+    /// Always returns true, because the response must still list the brokers.
     fn has_rest(&self) -> bool {
         true
     }
@@ -335,7 +335,7 @@ impl<'a> Refuse<'a> for OffsetCommitRequest<'a> {
     }
 }
 
-/// Refused as a whole, in as many places as there are over the versions.
+/// Rejects the whole request, and sets the error code in the fields of every version.
 impl<'a> Refuse<'a> for OffsetFetchRequest<'a> {
     type Response = OffsetFetchResponse<'static>;
 
@@ -360,7 +360,7 @@ impl<'a> Refuse<'a> for OffsetFetchRequest<'a> {
     }
 }
 
-/// Refused as a whole, in as many places as there are over the versions.
+/// Rejects the whole request, and sets the error code in the fields of every version.
 impl<'a> Refuse<'a> for FindCoordinatorRequest<'a> {
     type Response = FindCoordinatorResponse<'static>;
 
@@ -377,7 +377,7 @@ impl<'a> Refuse<'a> for FindCoordinatorRequest<'a> {
     }
 }
 
-/// Refused as a whole: its partitions are added all or none.
+/// Rejects the whole request, because partitions are added atomically.
 impl<'a> Refuse<'a> for AddPartitionsToTxnRequest<'a> {
     type Response = AddPartitionsToTxnResponse<'static>;
 
@@ -405,7 +405,7 @@ impl<'a> Refuse<'a> for AddPartitionsToTxnRequest<'a> {
     }
 }
 
-/// Refused as a whole.
+/// Rejects the whole request.
 impl<'a> Refuse<'a> for TxnOffsetCommitRequest<'a> {
     type Response = TxnOffsetCommitResponse<'static>;
 
@@ -461,7 +461,7 @@ mod tests {
     use crate::kafka::protocol::messages::arbitrary::{Entropy, Sample};
     use crate::kafka::protocol::messages::header::response_frame;
 
-    /// Whether a client can read the code in each version that is served.
+    /// Asserts that the error code is encoded in every supported version.
     fn check<'a, R: Refuse<'a> + Sample<'a>>(bytes: &'a [u8]) {
         for version in R::VERSIONS {
             let frame = |code| {
@@ -473,8 +473,8 @@ mod tests {
     }
 
     #[test]
-    fn an_error_has_its_place_in_each_version_of_each_api() {
-        // Of everything there is one.
+    fn error_code_is_encoded_in_every_api_version() {
+        // These bytes give every array one element.
         let bytes = &[1; 4096];
         check::<ProduceRequest<'_>>(bytes);
         check::<FetchRequest<'_>>(bytes);

@@ -1,10 +1,10 @@
-//! Fetch: slices of the log, lent to the socket.
+//! Handler for Fetch.
 //!
-//! A request that finds too little waits for news of its partitions, and then reads on where it was. It is answered as
-//! soon as it has enough, something is wrong, or its time is up. Nothing is copied: a response holds the segments that
-//! its batches lie in.
+//! A request that finds too little data waits for appends to its partitions, and then continues where it stopped. It is
+//! answered as soon as it has enough data, hits an error, or times out. Records are not copied: the response holds
+//! references to the segments that contain its batches.
 //!
-//! There are no fetch sessions: who asks for one is given session 0, which is none, and says all partitions each time.
+//! Fetch sessions are not supported. The response has session ID 0, so clients send all partitions in every request.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashSet};
@@ -33,19 +33,19 @@ use crate::log::cursor::Committed;
 use crate::log::{Cursor, Fetched};
 use crate::ring::{Notify, Waiting, arm_all};
 
-/// How many batches a response has at most: what is known of each takes memory for as long as a client does not read.
+/// Maximum number of batches in a response. It bounds the per-batch memory held for a client that is slow to read.
 const BATCHES_MAX: usize = 1 << 14;
-/// The first version whose clients know zstd.
+/// First Fetch version that supports zstd.
 const ZSTD_FROM: i16 = 10;
 
-/// Reads batches, or waits for some.
+/// Handles Fetch: reads batches, and waits for more if there is too little data.
 pub(crate) async fn fetch(
     session: &Session,
     request: FetchRequest<'_>,
     version: i16,
 ) -> Option<FetchResponse<'static>> {
     let refusal = match () {
-        // Only brokers have ids, and no other broker reads here (CVE-2018-1288).
+        // Only follower brokers send a replica ID, and replication does not use Fetch here (CVE-2018-1288).
         () if request.replica_id.max(request.replica_state.replica_id) >= 0 => {
             Some(error_code::CLUSTER_AUTHORIZATION_FAILED)
         }
@@ -72,19 +72,19 @@ pub(crate) async fn fetch(
         Reader { transactions: transactions.clone(), knows_zstd: version >= ZSTD_FROM, named: HashSet::new() };
     let mut topics: Vec<_> = request.topics.into_iter().map(|topic| Asked::new(session, topic, &mut reader)).collect();
     if topics.iter().any(|topic| !topic.meter.left_as_seen().is_zero()) {
-        // As in Kafka: nothing, and when to come back.
+        // As in Kafka, a throttled fetch gets an empty response with the throttle time.
         topics.iter().for_each(|topic| session.throttle(topic.meter.left_as_seen()));
         return Some(FetchResponse::default());
     }
     if refusal.is_none() {
         let wait = Duration::from_millis(request.max_wait_ms.try_into().unwrap_or(0)).min(session.limits().wait);
-        // The next fetch gives up what is late by then.
+        // Stop waiting when a transaction times out, so that the next fetch can abort it.
         let book = transactions.as_ref().and_then(|transactions| transactions.book().ok().flatten());
         let patience = book.and_then(|book| book.patience(session.clock().now()));
         let wait = patience.map_or(wait, |patience| wait.min(patience.max(PATIENCE_MIN)));
         read(session, &mut topics, &mut room, wait).await;
-        // A segment is open while somebody has it, and the next request mostly goes on in the same one: to open, map and
-        // fault it in again would cost a third of the whole answer.
+        // Keep the segments open for the next request, which usually continues in them. Reopening, mapping and faulting
+        // them in again would cost a third of the response time.
         let lenders = topics.iter().flat_map(Asked::open).filter_map(|open| open.lender.clone());
         session.keep(lenders.collect::<Vec<_>>());
         for topic in &mut topics {
@@ -93,7 +93,7 @@ pub(crate) async fn fetch(
         }
     }
     let responses = match refusal {
-        // Versions before 7 have no place for it but here.
+        // Versions before 7 have no top-level error code.
         Some(code) if version < 7 => topics.into_iter().map(|topic| topic.refuse(code)).collect(),
         Some(_) => Vec::new(),
         None => topics.into_iter().map(|topic| topic.answer(is_committed)).collect(),
@@ -101,10 +101,11 @@ pub(crate) async fn fetch(
     Some(FetchResponse { error_code: refusal.unwrap_or(0), responses, ..Default::default() })
 }
 
-/// For so long nobody looks after transactions that are late, so that one that cannot end has nobody ask in a circle.
+/// Lower bound on a wait that is shortened by a transaction timeout. It keeps clients from busy-polling while a
+/// timed-out transaction cannot be aborted.
 const PATIENCE_MIN: Duration = Duration::from_secs(1);
 
-/// Reads until there is enough, or the time is up.
+/// Reads until the response has enough data or `wait` has passed.
 async fn read(session: &Session, topics: &mut [Asked], room: &mut Room, wait: Duration) {
     if read_on(topics, room) || wait.is_zero() {
         return;
@@ -116,11 +117,11 @@ async fn read(session: &Session, topics: &mut [Asked], room: &mut Room, wait: Du
         arm_all(&mut waiting, cx.waker());
         if read_on(topics, room) { Poll::Ready(()) } else { Poll::Pending }
     });
-    // Otherwise what there is by then.
+    // On timeout, respond with the data read so far.
     let _ = session.timeout(wait, enough).await;
 }
 
-/// Takes what has come since; whether there is no reason to wait any longer.
+/// Reads newly available batches, and returns whether the response should be sent now.
 fn read_on(topics: &mut [Asked], room: &mut Room) -> bool {
     let (mut is_wrong, mut is_open) = (false, false);
     for place in topics.iter_mut().flat_map(|topic| &mut topic.places) {
@@ -136,16 +137,16 @@ fn read_on(topics: &mut [Asked], room: &mut Room) -> bool {
     is_wrong || !is_open || room.bytes >= room.bytes_min.min(room.bytes_max) || room.batches >= BATCHES_MAX
 }
 
-/// Who asks.
+/// Per-request state of the fetching client.
 struct Reader {
-    /// For readers of committed records.
+    /// The transaction state. Set only for `read_committed` fetches.
     transactions: Option<Arc<Transactions>>,
     knows_zstd: bool,
-    /// The partitions that were named already. Each costs more than it takes on the wire, so it is read once.
+    /// The partitions seen so far in the request. Duplicates are not read, because each costs more than its wire size.
     named: HashSet<TopicIdPartition>,
 }
 
-/// What a response may hold, and holds.
+/// The size limits of a response, and its current size.
 struct Room {
     bytes: usize,
     batches: usize,
@@ -153,7 +154,7 @@ struct Room {
     bytes_min: usize,
 }
 
-/// A topic that was asked for.
+/// A topic in a Fetch request.
 struct Asked {
     name: String,
     id: [u8; 16],
@@ -161,35 +162,36 @@ struct Asked {
     places: Vec<Place>,
 }
 
-/// One of its partitions.
+/// A partition in a Fetch request, which is either being read or rejected.
 enum Place {
     Open(Box<Open>),
     Refused { index: i32, code: i16 },
 }
 
-/// A partition that is read.
+/// The read state of one partition in a fetch.
 struct Open {
     index: i32,
     topic: Topic,
     partition: Arc<Partition>,
     cursor: Cursor,
     records: Records,
-    /// Whose slices were lent last.
+    /// The segment that the most recent batches were borrowed from.
     lender: Option<Arc<Committed>>,
     bytes_max: usize,
-    /// No more is to be read for this response.
+    /// Whether this partition is finished for the current response.
     is_full: bool,
-    /// For readers of committed records. There may be none yet when the reader begins to wait.
+    /// The transaction state, for `read_committed` fetches. The first transaction may begin while the fetch is waiting.
     transactions: Option<Arc<Transactions>>,
     knows_zstd: bool,
     high_watermark: Offset,
-    /// The end of what this reader may see.
+    /// The offset up to which the client may read: the last stable offset for `read_committed`, else the high
+    /// watermark.
     stable_end: Offset,
-    /// The transactions that were aborted among what was read: first offset and producer id of each.
+    /// First offset and producer ID of each aborted transaction among the fetched batches.
     aborted: BTreeSet<(Offset, i64)>,
-    /// The producer id and base offset of the transactional batches that were lent last.
+    /// Producer ID and base offset of each transactional batch in the latest read.
     transactional: BTreeSet<(i64, Offset)>,
-    /// Kafka's code.
+    /// The partition's Kafka error code, if any.
     error: Option<i16>,
 }
 
@@ -197,7 +199,7 @@ impl Asked {
     fn new(session: &Session, asked: FetchTopic<'_>, reader: &mut Reader) -> Self {
         let topic = topic_of(session, Operation::Read, &asked.topic, asked.topic_id);
         let mut meter = session.meter(Measure::Fetch, topic.as_ref().ok().map(Topic::name));
-        // Clients know this code for what they may not read, and tell their users.
+        // Report a zero quota with this code, because clients surface it to the application.
         let allowed = meter.left().map_err(|_| error_code::TOPIC_AUTHORIZATION_FAILED);
         let topic = topic.and_then(|topic| allowed.map(|_| topic));
         let place = |partition: FetchPartition<'_>| {
@@ -275,8 +277,8 @@ impl Open {
         })
     }
 
-    /// Lends the batches that have come since, as far as there is room: whole ones, and the very first whatever its
-    /// size, or its reader would never get past it.
+    /// Adds newly available whole batches to the response, up to the size limits. The first batch of a response is
+    /// added whatever its size, or the consumer could never get past it.
     fn read_on(&mut self, room: &mut Room) {
         if let Err(error) = self.topic.check_open() {
             self.error = Some(error_code::code(&error));
@@ -294,7 +296,7 @@ impl Open {
         let (place, from) = (self.partition.log().place(), self.cursor.position());
         self.stable_end = book.as_ref().map_or(self.high_watermark, |book| book.stable_end(place, self.high_watermark));
         self.lend_all(room);
-        // Of the same book: another may have heard less by now.
+        // Use the same coordinator state as for the last stable offset: a reloaded one could be further behind.
         let lent = std::mem::take(&mut self.transactional);
         if let Some(book) = book.filter(|_| !lent.is_empty()) {
             // A client hides a producer's batches from the first offset until it meets the abort marker. Once compaction
@@ -328,7 +330,7 @@ impl Open {
                     }
                 }
                 Ok(None) => return,
-                // What was read is given first; the next request says it again.
+                // Return the records read so far. The next request will hit the error again.
                 Err(_) if !self.records.is_empty() => self.is_full = true,
                 Err(error) => {
                     self.error = Some(error);
@@ -350,7 +352,7 @@ impl Open {
         let known = self.lender.as_ref().and_then(|lender| fetched.range_in(lender).map(|at| (Arc::clone(lender), at)));
         let (lender, at) = known.unwrap_or_else(|| {
             let lender = Arc::new(fetched.committed());
-            let at = fetched.range_in(&lender).expect("it was committed when it was fetched");
+            let at = fetched.range_in(&lender).expect("a fetched batch is within the segment's appended bytes");
             (lender, at)
         });
         self.records.push_range(Arc::clone(&lender) as Lender, at);

@@ -1,4 +1,4 @@
-//! Consumer groups seen from outside: listed, described, deleted.
+//! Handlers for ListGroups, DescribeGroups and DeleteGroups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,8 +19,8 @@ use crate::kafka::protocol::messages::group_admin::{
     DescribedGroup, DescribedGroupMember, ListGroupsRequest, ListGroupsResponse, ListedGroup,
 };
 
-/// Lists the groups that somebody reads for, or that have committed something. Clients ask each node of a cluster, and
-/// the coordinator has all of them.
+/// Handles ListGroups, listing the groups that have members or committed offsets. Clients query every node of a
+/// cluster, and the coordinator has all the groups.
 pub(crate) async fn list_groups(
     session: &Session,
     request: ListGroupsRequest<'_>,
@@ -53,7 +53,7 @@ pub(crate) async fn list_groups(
     Some(ListGroupsResponse { groups: groups.collect(), ..Default::default() })
 }
 
-/// How a group looks from outside.
+/// The summary of a group that admin requests report.
 struct Seen {
     protocol_type: String,
     state: &'static str,
@@ -94,7 +94,7 @@ impl Seen {
     }
 }
 
-/// Describes groups and their members, by whatever protocol they came.
+/// Handles DescribeGroups, including the members of every protocol.
 pub(crate) async fn describe_groups(
     session: &Session,
     request: DescribeGroupsRequest<'_>,
@@ -118,9 +118,9 @@ fn describe(session: &Session, group: String, version: i16) -> DescribedGroup<'s
     let description = match session.broker().group(&group).describe() {
         Ok(description) => description,
         Err(Error::UnknownGroup { .. }) => {
-            // Before version 6, clients know one that there is not by its state alone.
+            // Before version 6, an unknown group is indicated only by its state.
             let (error_code, error_message) = match version {
-                6.. => (error_code::GROUP_ID_NOT_FOUND, Some(format!("there is no group {group}").into())),
+                6.. => (error_code::GROUP_ID_NOT_FOUND, Some(format!("group {group} not found").into())),
                 _ => (0, None),
             };
             let group_state = "Dead".into();
@@ -193,7 +193,7 @@ fn describe(session: &Session, group: String, version: i16) -> DescribedGroup<'s
     }
 }
 
-/// Forgets groups that nobody reads for.
+/// Handles DeleteGroups. Only groups without members can be deleted.
 pub(crate) async fn delete_groups(
     session: &Session,
     request: DeleteGroupsRequest<'_>,

@@ -1,4 +1,4 @@
-//! InitProducerId: who an idempotent producer is.
+//! Handler for InitProducerId.
 
 use std::time::Duration;
 
@@ -9,18 +9,18 @@ use crate::kafka::protocol::messages::producers::{InitProducerIdRequest, InitPro
 use crate::kafka::txn::coordinator::{Transactions, failed};
 use crate::kafka::txn::metadata::Claim;
 
-/// The longest that a transaction may take. Kafka's `transaction.max.timeout.ms`.
+/// Maximum transaction timeout. Kafka's `transaction.max.timeout.ms`.
 const TRANSACTION_TIMEOUT_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// Gives a producer an id that no other has or had; a transactional one the id of its name, and an epoch that no other
-/// has or had.
+/// Handles InitProducerId. An idempotent producer gets an ID that was never used before. A transactional producer gets
+/// the producer ID of its transactional ID, with a new epoch.
 pub(crate) async fn init_producer_id(
     session: &Session,
     request: InitProducerIdRequest<'_>,
     version: i16,
 ) -> Option<InitProducerIdResponse<'static>> {
     let refused = |error_code| Some(InitProducerIdResponse { error_code, producer_epoch: -1, ..Default::default() });
-    // One that was there before says both, a new one neither.
+    // An existing producer sends both its ID and its epoch, and a new one sends neither.
     if (request.producer_id < 0) != (request.producer_epoch < 0) {
         return refused(error_code::INVALID_REQUEST);
     }
@@ -47,18 +47,18 @@ pub(crate) async fn init_producer_id(
             Ok((producer_id, producer_epoch)) => {
                 Some(InitProducerIdResponse { producer_id, producer_epoch, ..Default::default() })
             }
-            // Clients before version 4 do not know the newer word for it.
+            // Clients do not know `PRODUCER_FENCED` before version 4.
             Err(error_code::PRODUCER_FENCED) if version < 4 => refused(error_code::INVALID_PRODUCER_EPOCH),
             Err(code) => refused(code),
         };
     }
-    // Whoever may write somewhere needs the id for that.
+    // Write permission on any topic is enough, because an idempotent producer needs an ID to write.
     if !session.caller().may(Operation::IdempotentWrite, &Resource::CLUSTER)
         && !session.caller().may_with_any(Operation::Write, ResourceKind::Topic)
     {
         return refused(error_code::CLUSTER_AUTHORIZATION_FAILED);
     }
-    // No node of a cluster gives an id before it has one itself.
+    // A cluster node cannot issue producer IDs until it has a node ID.
     if session.node_id() < 0 {
         return refused(error_code::COORDINATOR_LOAD_IN_PROGRESS);
     }

@@ -1,4 +1,4 @@
-//! ListOffsets, OffsetForLeaderEpoch and DeleteRecords: where a partition's records are, and where they begin.
+//! Handlers for ListOffsets, OffsetForLeaderEpoch and DeleteRecords.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -21,18 +21,18 @@ use crate::kafka::txn::coordinator::Transactions;
 
 // ── ListOffsets ──
 
-/// Instead of a time: the end, for those who read only new records.
+/// Special timestamp that requests the end of the log.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
-/// The record with the latest timestamp.
+/// Special timestamp that requests the record with the highest timestamp.
 const MAX_TIMESTAMP: i64 = -3;
-/// The earliest that is not only in remote storage: there is none here.
+/// Special timestamp that requests the earliest local offset. Without tiered storage, this is the log start offset.
 const EARLIEST_LOCAL: i64 = -4;
-/// The latest that is in remote storage, and the earliest that is still to go there.
+/// Special timestamps for the latest offset in tiered storage, and for the earliest offset that awaits upload.
 const LATEST_TIERED: i64 = -5;
 const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
-/// Finds offsets by time. Searches read the log, and may wait for the disk.
+/// Handles ListOffsets. A search by timestamp reads the log and may block on disk I/O.
 pub(crate) async fn list_offsets(
     session: &Session,
     request: ListOffsetsRequest<'_>,
@@ -47,7 +47,7 @@ pub(crate) async fn list_offsets(
         _ => Ok(None),
     };
     let transactions = transactions.map_err(|error| error_code::code(&error));
-    // Each may be a search through a log, so it is made once, as in Kafka.
+    // As in Kafka, reject duplicate partitions, because each one may cost a search of the log.
     let mut named = HashSet::new();
     for asked in request.topics {
         let topic = topic_of(session, Operation::Describe, &asked.name, [0; 16]);
@@ -79,7 +79,7 @@ pub(crate) async fn list_offsets(
     Some(ListOffsetsResponse { topics, ..Default::default() })
 }
 
-/// An offset, and the timestamp of its record where that was asked for.
+/// The offset found, if any, with its record's timestamp if the lookup was by timestamp.
 type Found = Option<(Offset, Option<Timestamp>)>;
 
 fn find(
@@ -108,7 +108,7 @@ fn find(
 
 // ── OffsetForLeaderEpoch ──
 
-/// Says where leader epochs ended. There has been one, and it goes on.
+/// Handles OffsetForLeaderEpoch. All batches have [`LEADER_EPOCH`], so that epoch ends at the high watermark.
 pub(crate) async fn offset_for_leader_epoch(
     session: &Session,
     request: OffsetForLeaderEpochRequest<'_>,
@@ -149,10 +149,10 @@ fn epoch_end(session: &Session, topic: &Topic, asked: &OffsetForLeaderPartition<
 
 // ── DeleteRecords ──
 
-/// Instead of an offset: everything there is.
+/// Special offset that deletes all records.
 const ALL: i64 = -1;
 
-/// Moves the beginning of logs, durably.
+/// Handles DeleteRecords, which durably advances log start offsets.
 pub(crate) async fn delete_records(
     session: &Session,
     request: DeleteRecordsRequest<'_>,

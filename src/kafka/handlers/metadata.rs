@@ -1,6 +1,6 @@
-//! ApiVersions, Metadata and what else clients ask first: who is there, and what there is.
+//! Handlers for ApiVersions, Metadata, DescribeCluster and DescribeTopicPartitions.
 //!
-//! The list of topics says everything: none is opened to be told of.
+//! Responses are built from the topic metadata alone, without opening any topic.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,10 +25,10 @@ use crate::kafka::protocol::messages::metadata::{
 };
 use crate::kafka::protocol::wire::Pieces;
 
-/// Partitions in one answer to DescribeTopicPartitions. Kafka's `max.request.partition.size.limit`.
+/// Maximum number of partitions in a DescribeTopicPartitions response. Kafka's `max.request.partition.size.limit`.
 const PARTITIONS_MAX: i32 = 2000;
 
-/// What is served here.
+/// Handles ApiVersions, listing the supported APIs and their version ranges.
 pub(crate) async fn api_versions(
     _: &Session,
     _: ApiVersionsRequest<'_>,
@@ -37,8 +37,8 @@ pub(crate) async fn api_versions(
     Some(ApiVersionsResponse { api_keys: api_keys(), ..Default::default() })
 }
 
-/// The answer to a version of ApiVersions that is not served: in version 0, which everybody can read. The client asks
-/// again in one that is.
+/// Builds the response to an unsupported version of ApiVersions. It is encoded as version 0, which every client can
+/// read. The client then retries with a supported version.
 pub(crate) fn unknown_api_versions(correlation_id: i32) -> Pieces {
     let error_code = error_code::UNSUPPORTED_VERSION;
     let response = ApiVersionsResponse { error_code, api_keys: api_keys(), ..Default::default() };
@@ -55,8 +55,8 @@ fn api_keys() -> Vec<ApiVersion<'static>> {
     told.collect()
 }
 
-/// Topics and who leads them. A topic that is not there is made, if the client wants it
-/// and the broker was opened with `create_topics_on_demand`.
+/// Handles Metadata. A missing topic is created if the client allows that and the broker was opened with
+/// `create_topics_on_demand`.
 pub(crate) async fn metadata(
     session: &Session,
     request: MetadataRequest<'_>,
@@ -64,9 +64,9 @@ pub(crate) async fn metadata(
 ) -> Option<MetadataResponse<'static>> {
     let topics = match request.topics {
         Some(asked) if version > 0 || !asked.is_empty() => {
-            // Where nobody could decide on it, whoever asks for other topics would be kept waiting.
+            // Without a controller, topic creation would block and delay the metadata of the other topics.
             let may_create = request.allow_auto_topic_creation && session.coordinator().is_some();
-            // It may make topics.
+            // Creating topics may block.
             session.blocking(|| asked_for(session, asked, may_create)).await
         }
         _ => listed(session).into_iter().map(|(name, entry)| found(session, &name, &entry)).collect(),
@@ -96,20 +96,20 @@ pub(crate) async fn metadata(
     })
 }
 
-/// What the client may do with a topic that it was told of.
+/// Returns the `authorized_operations` field for a topic in a response.
 fn of_topic(session: &Session, is_asked: bool, error_code: i16, name: Option<&str>) -> i32 {
     let name = name.filter(|_| error_code == 0);
     operations(session, is_asked && name.is_some(), &Resource::topic(name.unwrap_or_default()))
 }
 
-/// All topics that the client may describe, but for the broker's own.
+/// Returns all non-internal topics that the client may describe.
 pub(crate) fn listed(session: &Session) -> Vec<(TopicName, Entry)> {
     let mut topics = session.registry().home().meta.topics();
     topics.retain(|(name, _)| !name.is_internal() && may_describe(session, name.as_str()));
     topics
 }
 
-/// The names that the client may know of, by topic.
+/// Returns the names, by topic ID, of the topics that the client may describe.
 pub(crate) fn names(session: &Session) -> BTreeMap<TopicId, String> {
     let mut names = session.registry().names_with_ids();
     names.retain(|(name, _)| may_describe(session, name.as_str()));
@@ -120,7 +120,7 @@ pub(crate) fn may_describe(session: &Session, name: &str) -> bool {
     session.caller().may(Operation::Describe, &Resource::topic(name))
 }
 
-/// The topics of a request, each told of once, however often it was asked for.
+/// Returns the metadata of the requested topics, with duplicates removed.
 fn asked_for(
     session: &Session,
     asked: Vec<MetadataRequestTopic<'_>>,
@@ -135,7 +135,7 @@ fn asked_for(
             None => match session.name_of(id) {
                 Ok(name) if may_describe(session, name.as_str()) => Cow::Owned(name.to_string()),
                 found => {
-                    // Ids are no secret, names are.
+                    // Topic IDs are not secret, but the name must not be revealed.
                     let denied = found.map(|_| error_code::TOPIC_AUTHORIZATION_FAILED);
                     let error_code = denied.unwrap_or(error_code::UNKNOWN_TOPIC_ID);
                     topics.push(MetadataResponseTopic { error_code, topic_id: topic.topic_id, ..nameless() });
@@ -153,7 +153,7 @@ fn asked_for(
 fn find(session: &Session, name: &str, may_create: bool) -> MetadataResponseTopic<'static> {
     let refused =
         |error_code| MetadataResponseTopic { error_code, name: Some(Cow::Owned(name.into())), ..Default::default() };
-    // Before anybody looks whether it is there.
+    // Authorize before the lookup, so that the error does not reveal whether the topic exists.
     if !may_describe(session, name) {
         return refused(error_code::TOPIC_AUTHORIZATION_FAILED);
     }
@@ -205,7 +205,7 @@ fn partition_indices(entry: &Entry) -> std::ops::Range<i32> {
     0..i32::try_from(entry.config.partitions).expect("a topic has at most 10,000 partitions")
 }
 
-/// The nodes, as admin tools ask for them.
+/// Handles DescribeCluster, listing the nodes.
 pub(crate) async fn describe_cluster(
     session: &Session,
     request: DescribeClusterRequest<'_>,
@@ -215,8 +215,10 @@ pub(crate) async fn describe_cluster(
     const CONTROLLERS: i8 = 2;
     let refusal = match request.endpoint_type {
         BROKERS => None,
-        CONTROLLERS => Some((error_code::MISMATCHED_ENDPOINT_TYPE, "this is a broker; ask for brokers")),
-        _ => Some((error_code::UNSUPPORTED_ENDPOINT_TYPE, "there are brokers, and nothing else")),
+        CONTROLLERS => {
+            Some((error_code::MISMATCHED_ENDPOINT_TYPE, "this is a broker endpoint, not a controller endpoint"))
+        }
+        _ => Some((error_code::UNSUPPORTED_ENDPOINT_TYPE, "only the broker endpoint type is supported")),
     };
     if let Some((error_code, message)) = refusal {
         let error_message = Some(Cow::Borrowed(message));
@@ -226,7 +228,7 @@ pub(crate) async fn describe_cluster(
         broker_id: node.id,
         host: Cow::Owned(node.host),
         port: i32::from(node.port),
-        // Each stands for itself; Kafka has no other place for names.
+        // Report the node's name as its rack, because the response has no field for a name.
         rack: node.name.map(Cow::Owned),
         ..Default::default()
     });
@@ -241,7 +243,7 @@ pub(crate) async fn describe_cluster(
     })
 }
 
-/// Partitions page by page, in the order of the topics' names. No topics asked for are all topics.
+/// Handles DescribeTopicPartitions, paginated in topic name order. An empty topic list selects all topics.
 pub(crate) async fn describe_topic_partitions(
     session: &Session,
     request: DescribeTopicPartitionsRequest<'_>,
@@ -266,7 +268,7 @@ pub(crate) async fn describe_topic_partitions(
         let all = topic.partitions.len();
         let partitions = topic.partitions.into_iter().skip(from as usize).take(left as usize);
         let partitions: Vec<_> = partitions.map(described).collect();
-        let next = from + partitions.len() as i32; // a topic has at most 10,000
+        let next = from + partitions.len() as i32; // a topic has at most 10,000 partitions
         left -= partitions.len() as i32;
         response.topics.push(DescribeTopicPartitionsResponseTopic {
             topic_authorized_operations: of_topic(session, true, topic.error_code, topic.name.as_deref()),
@@ -331,9 +333,9 @@ mod tests {
     }
 
     #[test]
-    fn no_topics_are_all_in_version_0_and_none_later() {
+    fn empty_topic_list_means_all_only_in_version_0() {
         let broker = broker(&[("a", 1), ("b", 1)]);
-        // Makes the broker a topic of its own, which is nobody's business.
+        // Creates an internal topic, which must not be listed.
         broker.consumer("g", Start::Earliest).topics(["a"]).build().unwrap();
         assert!(broker.topics().len() > 2);
         assert_eq!(names(&ask(&broker, Some(Vec::new()), 0)), ["a", "b"]);
@@ -342,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_is_told_of_once_however_often_it_is_asked_for() {
+    fn duplicate_topics_are_reported_once() {
         let broker = broker(&[("wide", 100)]);
         let id = MetadataRequestTopic {
             topic_id: broker.topic("wide").open().unwrap().id().0.to_be_bytes(),
@@ -357,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_there_is_told_by_name_and_by_id_and_not_made() {
+    fn unknown_topic_is_reported_and_not_created() {
         let broker = broker(&[]);
         let unknown = MetadataRequestTopic { topic_id: [7; 16], name: None, ..Default::default() };
         let response = ask(&broker, Some(vec![named("orders"), named("or/ders"), named("__own"), unknown]), 12);
@@ -368,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_made_on_demand_is_there_with_the_first_answer() {
+    fn auto_created_topic_appears_in_first_response() {
         let builder = Broker::builder().fs(Simulated::memory()).data_dir("/data").min_free_bytes(0);
         let config = TopicConfig { partitions: 3, ..TopicConfig::default() };
         let broker = builder.create_topics_on_demand(config).open().unwrap();
@@ -379,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_of_partitions_are_all_of_them_in_order() {
+    fn pagination_returns_all_partitions_in_order() {
         let topics = [("a", 5), ("b", 1), ("c", 7), ("d", 2)];
         let broker = broker(&topics);
         let all = topics.iter().flat_map(|(name, count)| (0..*count as i32).map(|index| (name.to_string(), index)));
@@ -390,7 +392,7 @@ mod tests {
                 let asked =
                     ["d", "a", "c", "b", "a"].map(|name| TopicRequest { name: name.into(), ..Default::default() });
                 let request = DescribeTopicPartitionsRequest {
-                    // None are all.
+                    // An empty list selects all topics.
                     topics: if limit % 2 == 0 { asked.into() } else { Vec::new() },
                     response_partition_limit: limit,
                     cursor,
@@ -415,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_is_this_node_and_it_has_no_separate_controller() {
+    fn standalone_broker_is_only_node_without_controller_endpoint() {
         let session = Session::for_test(&broker(&[]));
         let ask = |endpoint_type| {
             let request = DescribeClusterRequest { endpoint_type, ..Default::default() };
@@ -427,9 +429,9 @@ mod tests {
         assert_eq!((ask(2).error_code, ask(3).error_code), (114, 115));
     }
 
-    /// Debian's kcat fails on any tagged field, and every client on an API that is told of twice.
+    /// Debian's kcat fails on any tagged field, and every client fails on an API that is listed twice.
     #[test]
-    fn api_versions_is_the_table_and_nothing_else() {
+    fn api_versions_response_matches_api_table() {
         let session = Session::for_test(&broker(&[]));
         let response = run(api_versions(&session, ApiVersionsRequest::default(), 4)).unwrap();
         let keys: BTreeSet<i16> = response.api_keys.iter().map(|api| api.api_key).collect();

@@ -1,8 +1,17 @@
-//! Kafka's protocol: requests in, responses out, no sockets.
+//! The table of supported Kafka APIs, and their request handlers.
 //!
-//! To serve another API: write `async fn name(session: &Session, request: NameRequest<'_>, version: i16) ->
-//! Option<NameResponse<'static>>` in the file of its family, and give it a line in the table below. That is all:
-//! ApiVersions tells clients what the table says.
+//! Each line of the `apis!` table below maps an API key and a version range to a handler:
+//! `key, versions => module::handler;`. The macro generates both the dispatcher, [`answer`], and the list that
+//! ApiVersions advertises, so the two always agree.
+//!
+//! To add an API:
+//!
+//! 1. Define its request and response in [`messages`](crate::kafka::protocol::messages), if they are not there yet.
+//! 2. Write the handler in the module for its area:
+//!    `async fn name(session: &RequestContext, request: NameRequest<'_>, version: i16) ->
+//!    Option<NameResponse<'static>>`.
+//!    The handler must authorize the request itself. It returns `None` if the client expects no response.
+//! 3. Add a line to the table. If only the coordinator may handle the API, also list it in [`not_coordinator`].
 
 pub(super) mod produce;
 pub(super) mod fetch;
@@ -30,17 +39,17 @@ use crate::kafka::context::Session;
 use crate::kafka::protocol::messages::header::{RequestHeader, read_request, response_frame};
 use crate::kafka::protocol::wire::{Message, Pieces, Reader, WireError};
 
-/// An API that is served, and what clients are told of it.
+/// A supported API and the version range that ApiVersions advertises for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Api {
     key: i16,
-    /// As told; a version below those that are served closes the connection.
+    /// Lowest advertised version. It may be below the lowest implemented one; such a request closes the connection.
     min_version: i16,
     max_version: i16,
 }
 
-/// Makes the table of APIs and the way to their handlers. A line is `key, versions => handler;`, and ends with `told
-/// from N;` where clients need to hear of versions that nobody uses.
+/// Generates the API table and the dispatcher. Each line is `key, versions => handler;`. A line ends in `told from N;`
+/// to advertise versions from N, for clients that check for old versions without using them.
 macro_rules! apis {
     ($($key:literal, $first:literal..=$last:literal => $family:ident::$handler:ident $(told from $told:literal)?;)*) => {
         const APIS: &[Api] = &[$(Api {
@@ -49,10 +58,11 @@ macro_rules! apis {
             max_version: $last,
         }),*];
 
-        /// Answers a request. `None`: nobody waits for an answer.
+        /// Dispatches a request to its handler and returns the response frame, or `None` if the client expects no
+        /// response.
         ///
         /// # Errors
-        /// The connection is to be closed: there is no such API here, not in this version, or the body is none.
+        /// The API or version is unsupported, or the body is malformed. The caller must close the connection.
         pub(crate) async fn answer<'a>(
             session: &'a Session,
             header: &RequestHeader<'_>,
@@ -69,7 +79,7 @@ macro_rules! apis {
     };
 }
 
-// One line an API, below its family's heading, in the order of the keys.
+// One line per API, grouped by area and ordered by key.
 apis! {
     // ── produce ──
     0, 3..=13 => produce::produce told from 0;
@@ -145,20 +155,21 @@ apis! {
     49, 0..=1 => quotas::alter_client_quotas;
 }
 
-/// The APIs that clients are told of, with their versions.
+/// Returns the advertised API keys with their version ranges.
 #[cfg(fuzzing)]
 pub(crate) fn served() -> Vec<(i16, std::ops::RangeInclusive<i16>)> {
     APIS.iter().map(|api| (api.key, api.min_version..=api.max_version)).collect()
 }
 
-/// What waits for news, and changes nothing: without its client it may as well not be answered.
+/// API key of Fetch. A fetch may wait long and has no side effects, so it can be cancelled when its client disconnects.
 pub(crate) const FETCH: i16 = 1;
-/// What a client asks that knows nothing about the broker yet: any version of it has an answer.
+/// API key of ApiVersions. Every version gets a response, because the client does not yet know what the broker
+/// supports.
 const API_VERSIONS: i16 = 18;
-/// What may be asked by a client that has not been let in.
+/// API keys allowed before authentication: ApiVersions, SaslHandshake and SaslAuthenticate.
 pub(crate) const FOR_STRANGERS: [i16; 3] = [API_VERSIONS, 17, 36];
 
-/// Reads the request that a handler takes, and writes the response that it gives.
+/// Decodes the request, runs the handler, and encodes the response.
 async fn call<'a, const KEY: i16, Request, Response, Answer>(
     session: &'a Session,
     header: &RequestHeader<'_>,
@@ -170,14 +181,14 @@ where
     Response: Message<'static>,
     Answer: Future<Output = Option<Response>>,
 {
-    const { assert!(Request::KEY == KEY && Response::KEY == KEY, "a handler stands in another API's line") };
+    const { assert!(Request::KEY == KEY && Response::KEY == KEY, "the handler does not match its API key") };
     let version = header.api_version;
     let request = read_request(body, version)?;
     let response = handler(session, request, version).await;
     Ok(response.map(|response| framed(session, header, response)))
 }
 
-/// The answer as it goes out, with how long its client is to be quiet.
+/// Sets the throttle time in a response and encodes the response as a frame.
 pub(super) fn framed(session: &Session, header: &RequestHeader<'_>, mut response: impl Message<'static>) -> Pieces {
     response.throttle(i32::try_from(session.pause().as_millis()).unwrap_or(i32::MAX));
     response_frame(header.correlation_id, &response, header.api_version)

@@ -1,7 +1,7 @@
-//! Requests that only one node of a cluster answers: the one that coordinates groups and transactions.
+//! Rejects group and transaction requests on cluster nodes that are not the coordinator.
 //!
-//! The others do not look at what they know of these, since it may be old, and say who they are not. Then clients ask
-//! who it is. Where only some requests of an API are for the coordinator, its handler sees to it.
+//! Such a node's copy of the state may be stale, so it responds with `NOT_COORDINATOR`, and the client looks up the
+//! coordinator again. If only some requests of an API need the coordinator, that API's handler does the check itself.
 
 use super::error_response::{Concerned, Refuse};
 use crate::kafka::context::Session;
@@ -18,13 +18,14 @@ use crate::kafka::protocol::messages::transactions::{
 };
 use crate::kafka::protocol::wire::{Message, Pieces, Reader, WireError};
 
-/// Makes the way to the refusals. A line is `key: Request;`.
+/// Generates [`refuse`] for the coordinator-only APIs. Each line is `key: Request;`.
 macro_rules! for_the_coordinator {
     ($($key:literal: $request:ty;)*) => {
-        /// The answer to a request that is for the coordinator, if that is another node.
+        /// Returns a `NOT_COORDINATOR` response if the request needs the coordinator and this node is not the
+        /// coordinator.
         ///
         /// # Errors
-        /// It cannot be read: the connection is to be closed.
+        /// The request is malformed. The caller must close the connection.
         pub(crate) fn refuse(
             session: &Session,
             header: &RequestHeader<'_>,

@@ -1,7 +1,7 @@
-//! OffsetCommit, OffsetFetch and OffsetDelete: what groups have committed.
+//! Handlers for OffsetCommit, OffsetFetch and OffsetDelete.
 //!
-//! They are the same offsets that consumers of this process commit, and as safe: first the records are on the disk, then
-//! what says that they were read.
+//! Kafka clients and in-process consumers share the same committed offsets, with the same guarantee: the records are
+//! synced to disk before the offset that marks them as consumed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use crate::kafka::protocol::messages::group_offsets::{
 };
 use crate::kafka::txn::coordinator::Transactions;
 
-/// A commit that may be noted, and where its answer goes.
+/// A validated offset commit, and its position in the response.
 struct Wanted<'a> {
     at: (usize, usize),
     note: Note<'a>,
@@ -38,8 +38,9 @@ struct Wanted<'a> {
 }
 
 impl<'a> Wanted<'a> {
-    /// Returns the note to store. `until_consumed` retention may have moved the group's offset over transaction markers and
-    /// deleted them. A client that then repeats its last commit must not put the group below the log start.
+    /// Returns the commit to store. `until_consumed` retention may have moved the group's offset past transaction
+    /// markers and deleted them. A client that then repeats its last commit must not put the group below the log start
+    /// offset.
     fn keep_in_range(&self, offsets: &Offsets, group: &str) -> Note<'a> {
         let (Commit { topic, partition, offset }, start) = (self.note.commit, self.log.start());
         let was_moved = offset < start
@@ -49,7 +50,7 @@ impl<'a> Wanted<'a> {
     }
 }
 
-/// Notes how far a group has come.
+/// Handles OffsetCommit.
 pub(crate) async fn offset_commit(
     session: &Session,
     request: OffsetCommitRequest<'_>,
@@ -86,7 +87,7 @@ pub(crate) async fn offset_commit(
     Some(OffsetCommitResponse { topics, ..Default::default() })
 }
 
-/// The topic that a client means and may read, by its name or by its id.
+/// Authorizes reading a topic given by name or ID, and opens it.
 fn find(session: &Session, name: &str, id: [u8; 16], is_by_id: bool) -> Result<Topic, i16> {
     let may_read = |name: &str| authorize::check(session, Operation::Read, &Resource::topic(name));
     if !is_by_id {
@@ -115,7 +116,7 @@ fn check<'a>(topic: &Topic, commit: &'a OffsetCommitRequestPartition<'_>) -> Res
     Ok((Note { commit, leader_epoch, metadata }, Arc::clone(open.log())))
 }
 
-/// Notes commits and waits until they are on the disk. A code for each, or one for all.
+/// Stores the commits and waits until they are durable. Returns an error code per commit, or one error for all.
 async fn note(session: &Session, request: &OffsetCommitRequest<'_>, wanted: &[Wanted<'_>]) -> Result<Vec<i16>, i16> {
     authorize::check(session, Operation::Read, &Resource::group(&*request.group_id))?;
     if request.group_id.is_empty() {
@@ -123,13 +124,14 @@ async fn note(session: &Session, request: &OffsetCommitRequest<'_>, wanted: &[Wa
     }
     let failed = |error: Error| code(&error);
     for Wanted { note, log, .. } in wanted {
-        // Clients may commit what is not there yet.
+        // Clients may commit an offset beyond the end of the log.
         until_durable(log, note.commit.offset.min(log.end())).await.map_err(failed)?;
     }
     let opened = session.blocking(|| {
-        // What was decided and is not carried out comes first, or it would take the group back later. What is damaged never is.
+        // Complete decided transactions first, or their offsets would later overwrite this commit. An unreadable
+        // transaction changelog is ignored, because its transactions will never complete.
         match Transactions::if_any(session.broker()) {
-            // Unless other nodes have it.
+            // In a cluster, another node may have an intact copy.
             Err(error @ Error::Damaged(_)) if session.broker().registry().home().replication.get().is_some() => {
                 return Err(error);
             }
@@ -143,7 +145,7 @@ async fn note(session: &Session, request: &OffsetCommitRequest<'_>, wanted: &[Wa
     let notes: Vec<Note<'_>> = wanted.iter().map(|wanted| wanted.keep_in_range(&offsets, group)).collect();
     let epoch = request.generation_id_or_member_epoch;
     let (end, codes) = if epoch < 0 {
-        // One that has chosen its partitions by itself, and may commit as long as nobody reads for the group.
+        // A consumer with manually assigned partitions may commit only while the group has no members.
         let noted = session.groups().while_empty(group, || offsets.note(group, &notes));
         let end = noted.map_err(|error| match error {
             Error::GroupNotEmpty { .. } => error_code::UNKNOWN_MEMBER_ID,
@@ -161,14 +163,14 @@ async fn note(session: &Session, request: &OffsetCommitRequest<'_>, wanted: &[Wa
     Ok(codes)
 }
 
-/// Says how far groups have come. Nothing committed is no error: the offset is -1 then.
+/// Handles OffsetFetch. A partition without a committed offset gets offset -1 and no error.
 pub(crate) async fn offset_fetch(
     session: &Session,
     request: OffsetFetchRequest<'_>,
     version: i16,
 ) -> Option<OffsetFetchResponse<'static>> {
     let offsets = session.blocking(|| session.groups().offsets_if_any()).await;
-    // Who reads committed records must not begin before the end of a transaction that has read them.
+    // With `require_stable`, a consumer must not start from an offset that a pending transaction may replace.
     let book = match request.require_stable {
         true => {
             let book = || Transactions::if_any(session.broker()).ok()?.inspect(|book| book.expire(session.broker()));
@@ -177,7 +179,7 @@ pub(crate) async fn offset_fetch(
         false => None,
     };
     let unstable = |group: &str| book.as_ref().map(|book| book.unstable(group)).unwrap_or_default();
-    // Once for all: a request may name many.
+    // List the topics once, because a request may name many groups.
     let listed = Listed::new(session.registry().names_with_ids());
     let reader = Reader { session, listed: &listed, unstable: &unstable, is_by_id: version >= 10 };
     if version >= 8 {
@@ -215,7 +217,7 @@ pub(crate) async fn offset_fetch(
     Some(OffsetFetchResponse { topics, error_code: fetched.error_code, ..Default::default() })
 }
 
-/// The topics that there are.
+/// A snapshot of all topics, indexed by name and by ID.
 struct Listed {
     ids: HashMap<String, TopicId>,
     names: BTreeMap<TopicId, TopicName>,
@@ -228,7 +230,7 @@ impl Listed {
     }
 }
 
-/// Who asks how far groups have come, and what is the same for all of them.
+/// Context shared by all groups in one OffsetFetch request.
 struct Reader<'a> {
     session: &'a Session,
     listed: &'a Listed,
@@ -296,7 +298,7 @@ impl Reader<'_> {
                 let partition = |(_, partition, committed): &(TopicId, u32, Committed)| {
                     fetched(i32::try_from(*partition).unwrap_or(i32::MAX), Some(committed.clone()))
                 };
-                // In the order of partitions, so that a topic's lie together.
+                // The offsets are sorted, so the partitions of a topic are adjacent.
                 let topic = |theirs: &[(TopicId, u32, Committed)]| {
                     let (id, _, _) = theirs.first()?;
                     let name = listed.names.get(id).filter(|name| may_describe(name.as_str()))?;
@@ -341,7 +343,7 @@ impl From<OffsetFetchResponsePartitions<'static>> for OffsetFetchResponsePartiti
     }
 }
 
-/// Has a group forget how far it has come in partitions that nobody reads for it.
+/// Handles OffsetDelete, which deletes a group's offsets for partitions that the group is not consuming.
 pub(crate) async fn offset_delete(
     session: &Session,
     request: OffsetDeleteRequest<'_>,
@@ -398,7 +400,7 @@ fn delete(
     Ok(topics)
 }
 
-/// Ids are the same numbers on the wire.
+/// Converts a wire UUID to a topic ID.
 fn topic_id(bytes: [u8; 16]) -> TopicId {
     TopicId(u128::from_be_bytes(bytes))
 }

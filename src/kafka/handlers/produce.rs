@@ -1,8 +1,8 @@
-//! Produce: a client's batches are checked once and stored as they came.
+//! Handler for Produce. Each batch is validated once and stored as the client encoded it.
 //!
-//! All batches of a request are appended before any is waited for: so one that names many partitions waits for the
-//! disk about as long as one that names two. The same holds for a cluster, where most nodes decide on a batch: what they
-//! have decided is safe, whatever acks were asked for.
+//! All batches of a request are appended before the handler waits for any, so a request for many partitions takes about
+//! as long as one for two. In a cluster, all batches are likewise proposed first. A batch that a quorum has committed
+//! is durable, whatever `acks` the client requested.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -32,17 +32,17 @@ use crate::log::config::Settings;
 use crate::log::until_durable::until_durable;
 use crate::log::writer::Appending;
 
-/// A batch that is in a log, and whose producer waits for the disk.
+/// An appended batch that must be synced before the response is sent.
 struct Unsynced {
     partition: Arc<Partition>,
     end: Offset,
     place: PlaceInResponse,
 }
 
-/// The topic's and the partition's.
+/// The topic index and partition index of an entry in the response.
 type PlaceInResponse = (usize, usize);
 
-/// A batch that is on its way to the other nodes.
+/// A batch that has been proposed to the cluster but is not committed yet.
 struct Undecided {
     partition: Arc<Partition>,
     count: u32,
@@ -50,36 +50,36 @@ struct Undecided {
 }
 
 impl Undecided {
-    /// Waits as a task until most nodes have decided, and gives the first offset.
+    /// Waits asynchronously until a quorum has committed the batch, and returns its base offset.
     async fn decided(&self) -> Result<Offset> {
         let end = self.completion.done().until(|| self.completion.end()).await?;
         Ok(end - u64::from(self.count))
     }
 }
 
-/// Why a batch was not stored.
+/// The reason for rejecting a batch.
 struct Refusal {
     code: i16,
     message: String,
-    /// The records that are to blame, counted from 0; none where it is the whole batch. Clients send the others again,
-    /// or at least tell them apart.
+    /// Zero-based indexes of the invalid records, or empty if the error concerns the whole batch. Clients use them to
+    /// resend the other records, or at least to report them separately.
     records: Vec<i32>,
 }
 
 impl Refusal {
-    /// The whole batch is to blame, or none of it.
+    /// Creates an error that names no individual records.
     fn of_all(code: i16, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), records: Vec::new() }
     }
 }
 
-/// Records that are named in one refusal: who sends more of the kind has lost count anyway.
+/// Maximum number of invalid records listed in one error.
 const RECORDS_NAMED_MAX: usize = 1000;
 
 impl From<Error> for Refusal {
     fn from(error: Error) -> Self {
         let code = match &error {
-            // Kafka's producers begin a new epoch at this one, and give up at the other (PRODUCER_FENCED).
+            // Kafka producers recover from this code with a new epoch, but treat PRODUCER_FENCED as fatal.
             Error::ProducerFenced { .. } => error_code::INVALID_PRODUCER_EPOCH,
             error => error_code::code(error),
         };
@@ -99,16 +99,15 @@ impl From<BatchError> for Refusal {
     }
 }
 
-/// Buffers that are kept between requests, and the largest of them.
+/// Number of buffers pooled between requests, and the maximum size of a pooled buffer.
 const BUFFERS_KEPT: usize = 8;
 const BUFFER_KEPT_BYTES: usize = 4 << 20;
-/// The first version whose clients know zstd.
+/// First Produce version that supports zstd.
 const ZSTD_FROM: i16 = 7;
-/// Who has unpacked so much lets others go first.
+/// The handler yields to other requests after a batch that decompressed to more than this many bytes.
 const UNPACKED_AT_ONCE: usize = 1 << 20;
 
-/// Stores batches. Who asked for no acks gets no response, and is cut off if anything was not stored: there is no other
-/// way to say so.
+/// Handles Produce. With `acks=0` there is no response, so closing the connection is the only way to report a failure.
 pub(crate) async fn produce(
     session: &Session,
     request: ProduceRequest<'_>,
@@ -136,16 +135,16 @@ pub(crate) async fn produce(
             let unpacked_left = storing.unpacked_left;
             let stored = match (&topic, acks) {
                 (_, Err(acks)) => {
-                    let message = format!("acks = {acks} is refused: 0, 1 and -1 are allowed");
+                    let message = format!("invalid acks = {acks}; use 0, 1 or -1");
                     Err(Refusal::of_all(error_code::INVALID_REQUIRED_ACKS, message))
                 }
                 (Err(code @ error_code::TOPIC_AUTHORIZATION_FAILED), _) => {
                     Err(Refusal::of_all(*code, "the client may not write to this topic"))
                 }
-                (Err(code), _) => Err(Refusal::of_all(*code, "there is no such topic")),
+                (Err(code), _) => Err(Refusal::of_all(*code, "the topic does not exist or cannot be opened")),
                 (Ok(topic), Ok(_)) => check_leader(session, topic, index, -1)
-                    .map_err(|code| Refusal::of_all(code, "another node leads the partition"))
-                    // What is only used up is taken all the same, and the client then has to be quiet.
+                    .map_err(|code| Refusal::of_all(code, "this node is not the partition's leader; refresh metadata"))
+                    // Only a zero quota rejects the batch. An exceeded quota throttles the client afterwards.
                     .and_then(|()| meter.left().map_err(Refusal::from))
                     .and_then(|_| storing.store(topic, index, records.unwrap_or_default())),
             };
@@ -164,8 +163,8 @@ pub(crate) async fn produce(
                 }
                 Ok(Stored::Undecided(batch)) => {
                     undecided.push((place, batch));
-                    // Until it is known better.
-                    refused(index, Refusal::of_all(error_code::REQUEST_TIMED_OUT, "no majority has decided in time"))
+                    // Placeholder, replaced below if the result arrives in time.
+                    refused(index, Refusal::of_all(error_code::REQUEST_TIMED_OUT, "timed out waiting for a quorum"))
                 }
                 Err(refusal) => refused(index, refusal),
             });
@@ -175,7 +174,7 @@ pub(crate) async fn produce(
         responses.push(TopicProduceResponse { name, topic_id, partition_responses: answers, ..Default::default() });
     }
     if storing.buffer.capacity() <= BUFFER_KEPT_BYTES {
-        // Full: there are enough, and this one is freed.
+        // If the pool is full, the buffer is dropped.
         let _ = buffers.0.push(storing.buffer);
     }
     if acks == Ok(Acks::Synced) && !unsynced.is_empty() {
@@ -199,7 +198,7 @@ pub(crate) async fn produce(
                 };
             }
         };
-        // Those that are not may be later: the producer asks again, and an idempotent one has them stored once.
+        // A batch that times out may still commit. The producer retries, and idempotence prevents a duplicate.
         let _ = session.timeout(patience, all_decided).await;
     }
     if request.acks != 0 {
@@ -228,23 +227,23 @@ fn refused(index: i32, Refusal { code, message, records }: Refusal) -> Partition
     }
 }
 
-/// Where a batch is.
+/// The state of an accepted batch: appended locally, or proposed to the cluster.
 enum Stored {
     Here { partition: Arc<Partition>, base_offset: Offset, end: Offset },
     Undecided(Undecided),
 }
 
-/// A request whose batches are being stored.
+/// State shared by the batches of one Produce request.
 struct Storing<'a> {
     writer: Writer<'a>,
     buffer: Vec<u8>,
     knows_zstd: bool,
-    /// What its batches may still come to when they are unpacked, in bytes.
+    /// The request's remaining decompression budget, in bytes.
     unpacked_left: usize,
 }
 
 impl Storing<'_> {
-    /// Appends what the request has for one partition.
+    /// Validates the request's batch for one partition, and appends or proposes it.
     fn store(&mut self, topic: &Topic, index: i32, records: &[u8]) -> Result<Stored, Refusal> {
         let Self { writer, buffer, knows_zstd, unpacked_left } = self;
         topic.check_open()?;
@@ -255,12 +254,12 @@ impl Storing<'_> {
             return Err(Error::RecordTooLarge { topic: topic.name().to_string(), size, limit }.into());
         }
         topic.check_budget(|| size)?;
-        // The log patches offset and epoch into it, and the frame is the connection's.
+        // Copy the batch: the log writes the offset and epoch into it, and the frame belongs to the connection.
         buffer.clear();
         buffer.extend_from_slice(records);
         let checked = validate::check(buffer, unpacked_left)?;
         if checked.compression == Compression::Zstd && !*knows_zstd {
-            let message = "zstd is for clients that know Produce in version 7";
+            let message = "zstd compression requires Produce version 7 or later";
             return Err(Refusal::of_all(error_code::UNSUPPORTED_COMPRESSION_TYPE, message));
         }
         check_records(topic, settings, buffer, &checked, unpacked_left)?;
@@ -271,11 +270,11 @@ impl Storing<'_> {
             }
             let completion = Arc::new(Completion::new());
             let (bytes, theirs) = (std::mem::take(buffer), Arc::clone(&completion));
-            // Whether its transaction is open is decided there.
+            // The partition's replicas check that the transaction is open.
             partition.submit(Submission { bytes, count, max_timestamp, completion: theirs });
             return Ok(Stored::Undecided(Undecided { partition: Arc::clone(partition), count, completion }));
         }
-        // Until it is appended the transaction does not end.
+        // The guard keeps the transaction from ending until the batch is appended.
         let open = match checked.transaction {
             Some((id, epoch)) => Some(writer.may_write(id, epoch, partition)?),
             None => None,
@@ -303,7 +302,7 @@ fn check_records(
         Err(error) => error,
         Ok(()) if needs_key && checked.has_keyless => {
             let name = topic.name();
-            let what = format!("a record without a key, in {name}, of which only the last record of each key is kept");
+            let what = format!("a record without a key cannot be sent to the compacted topic {name}; set a key");
             Error::InvalidRecord { what }
         }
         Ok(()) => return Ok(()),
@@ -311,16 +310,16 @@ fn check_records(
     let is_invalid = |record: &RecordView<'_>| {
         needs_key && record.key.is_none() || window.is_some_and(|window| !window.allows(record.timestamp))
     };
-    // None are named where that would take more unpacking than a request may cause.
+    // List no records if finding them would exceed the request's decompression budget.
     let records = validate::find_records(batch, unpacked_left, RECORDS_NAMED_MAX, is_invalid).unwrap_or_default();
     Err(Refusal { records, ..error.into() })
 }
 
-/// The transactional producer that has sent a request, if one has.
+/// The transactional ID of a Produce request, if it has one, and the state needed to check it.
 struct Writer<'a> {
     name: Option<&'a str>,
     book: Result<Option<Arc<Book>>, Error>,
-    /// Whether the client may have this name.
+    /// Whether the client is authorized to use the transactional ID.
     is_allowed: bool,
 }
 
@@ -331,27 +330,27 @@ impl<'a> Writer<'a> {
         let transactions = Transactions::of(session.broker());
         let known = || if transactions.is_old() { None } else { transactions.book().ok().flatten() };
         let book = match name.map(|_| known()) {
-            // They may have to be read yet.
+            // The transaction state may have to be loaded first.
             Some(None) => session.blocking(|| Transactions::if_any(session.broker())).await,
             known => Ok(known.flatten()),
         };
         Self { name, book, is_allowed }
     }
 
-    /// Its name, if the producer of a batch may have that.
+    /// Returns the transactional ID, after checking that it is authorized and matches producer `id`.
     fn check(&self, id: i64) -> Result<&'a str, Refusal> {
         if !self.is_allowed {
-            let message = "the client may not have this transactional id";
+            let message = "the client is not authorized to use this transactional ID";
             return Err(Refusal::of_all(error_code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED, message));
         }
         let name = self.name.ok_or_else(|| no_transaction(error_code::INVALID_TXN_STATE))?;
         let checked = self.book.iter().flatten().next().map_or(Ok(()), |book| book.check_name(name, id));
-        checked.map(|()| name).map_err(|code| Refusal::of_all(code, "the producer has another transactional id"))
+        checked.map(|()| name).map_err(|code| Refusal::of_all(code, "the producer ID has another transactional ID"))
     }
 
     fn may_write(&self, id: i64, epoch: i16, partition: &Partition) -> Result<impl Drop + '_, Refusal> {
         let name = self.check(id)?;
-        // If the transaction log cannot be read, the transaction may well be open: the producer is to retry.
+        // If the transaction changelog cannot be read, the transaction may still be open, so the producer must retry.
         let book = self.book.as_ref().map_err(Error::clone)?;
         let book = book.as_ref().ok_or_else(|| no_transaction(error_code::INVALID_TXN_STATE))?;
         book.writing(Claim { name, id, epoch }, partition.log().place()).map_err(no_transaction)
@@ -359,13 +358,13 @@ impl<'a> Writer<'a> {
 }
 
 fn no_transaction(code: i16) -> Refusal {
-    Refusal::of_all(code, "the batch is part of no transaction that is open here")
+    Refusal::of_all(code, "the producer has no open transaction that includes this partition")
 }
 
-/// Waits until all are on the disk; says which are not.
+/// Syncs all batches to disk, and returns the failures.
 ///
-/// This thread begins with the first, the broker's flush thread with the last: they meet somewhere, and where they do,
-/// one of them waits for the other's sync and makes none of its own.
+/// This thread starts with the first batch, and the broker's flush thread starts with the last. Where they meet, one
+/// waits for the other's fsync instead of issuing its own.
 fn sync(unsynced: &[Unsynced]) -> Vec<(PlaceInResponse, Error)> {
     for one in unsynced.iter().skip(1).rev() {
         one.partition.log().request_flush();
@@ -374,7 +373,8 @@ fn sync(unsynced: &[Unsynced]) -> Vec<(PlaceInResponse, Error)> {
     synced.filter_map(|(place, synced)| synced.err().map(|error| (place, error))).collect()
 }
 
-/// The same where no thread is left to wait: the broker's flush thread does it all.
+/// Waits asynchronously for the flush thread to sync all batches, and returns the failures. Used when no blocking
+/// thread is free.
 async fn sync_as_task(unsynced: &[Unsynced]) -> Vec<(PlaceInResponse, Error)> {
     let mut failed = Vec::new();
     for one in unsynced {
@@ -385,7 +385,7 @@ async fn sync_as_task(unsynced: &[Unsynced]) -> Vec<(PlaceInResponse, Error)> {
     failed
 }
 
-/// Buffers for batches on their way from a frame to a log, used again: one for each request that is at it.
+/// Pool of buffers for copying batches from a request frame to a log. Each request in progress uses one.
 struct Buffers(crossbeam::queue::ArrayQueue<Vec<u8>>);
 
 impl Default for Buffers {

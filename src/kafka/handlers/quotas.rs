@@ -1,6 +1,6 @@
-//! DescribeClientQuotas and AlterClientQuotas: how much clients may have, as Kafka's admin clients read and change it.
+//! Handlers for DescribeClientQuotas and AlterClientQuotas.
 //!
-//! Kafka's entities are a user, a client id, or both; here a topic is one, too.
+//! In Kafka, a quota entity is a user, a client ID, or both. Headwater also accepts a topic.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -27,14 +27,14 @@ const PRODUCE: &str = "producer_byte_rate";
 const FETCH: &str = "consumer_byte_rate";
 const REQUESTS: &str = "request_rate";
 
-/// The parts of an entity by their kinds; without a name, each that has no quota of its own.
+/// The components of a quota entity, by entity type. A `None` name means the default entity of that type.
 type Parts<'a> = BTreeMap<Cow<'a, str>, Option<Cow<'a, str>>>;
 
 fn invalid(message: impl Into<String>) -> Refused {
     Refused::new(error_code::INVALID_REQUEST, message)
 }
 
-/// Answers DescribeClientQuotas.
+/// Handles DescribeClientQuotas.
 pub(crate) async fn describe_client_quotas(
     session: &Session,
     request: DescribeClientQuotasRequest<'_>,
@@ -86,10 +86,10 @@ fn describe(
     Ok(quotas.filter(|(parts, _)| fits(parts)).map(described).collect())
 }
 
-/// What a part of an entity must be.
+/// A filter on one component of a quota entity.
 enum Wanted<'a> {
     Named(&'a str),
-    /// The quota of each that has none of its own.
+    /// Matches the default entity, whose quota applies to every entity without its own.
     Each,
     Any,
 }
@@ -110,23 +110,23 @@ fn entity_data(parts: Parts<'static>) -> Vec<EntityData<'static>> {
     parts.into_iter().map(part).collect()
 }
 
-/// An entity as it is on the wire.
+/// Converts a quota entity to its wire form.
 #[cfg(feature = "cli")]
 pub(crate) fn data_of(entity: &QuotaEntity) -> Vec<EntityData<'static>> {
     entity_data(parts_of(entity))
 }
 
-/// What is limited, by Kafka's names.
+/// Returns a quota's limits with their Kafka config keys.
 pub(crate) fn limits(quota: &Quota) -> [(&'static str, Option<u64>); 3] {
     [(PRODUCE, quota.produce_bytes), (FETCH, quota.fetch_bytes), (REQUESTS, quota.requests)]
 }
 
-/// The limits that are known here, of those that a broker tells.
+/// Builds a quota from the values in a response, ignoring unknown keys.
 #[cfg(feature = "cli")]
 pub(crate) fn quota(values: &[ValueData<'_>]) -> Quota {
     let limit = |key: &str| {
         let value = values.iter().find(|value| value.key == key)?;
-        // What is no whole number was set by others; the cast keeps to what there is.
+        // Other brokers may report fractional values. The cast truncates and saturates.
         Some(f64::from_bits(value.value.cast_unsigned()) as u64)
     };
     Quota { produce_bytes: limit(PRODUCE), fetch_bytes: limit(FETCH), requests: limit(REQUESTS) }
@@ -134,14 +134,14 @@ pub(crate) fn quota(values: &[ValueData<'_>]) -> Quota {
 
 fn values(quota: &Quota) -> Vec<ValueData<'static>> {
     let value = |(key, limit): (&'static str, Option<u64>)| {
-        // Floats are Kafka's; up to 2^53 they are exact.
+        // Kafka sends quotas as floats, which are exact up to 2^53.
         let value = (limit? as f64).to_bits().cast_signed();
         Some(ValueData { key: key.into(), value, ..Default::default() })
     };
     limits(quota).into_iter().filter_map(value).collect()
 }
 
-/// Answers AlterClientQuotas: each entity for itself.
+/// Handles AlterClientQuotas. Each entity succeeds or fails independently.
 pub(crate) async fn alter_client_quotas(
     session: &Session,
     request: AlterClientQuotasRequest<'_>,
@@ -175,10 +175,10 @@ fn alter(session: &Session, asked: &AlteredQuota<'_>, is_trial: bool) -> Result<
     })
 }
 
-/// Whom a quota is for, as it is on the wire.
+/// Converts a quota entity from its wire form.
 ///
 /// # Errors
-/// Says what nobody is here.
+/// Fails if a name is invalid, or the combination of entity types is unsupported.
 pub(crate) fn entity(parts: &[EntityData<'_>]) -> Result<QuotaEntity, Refused> {
     let name = |part: &EntityData<'_>| match part.entity_name.as_deref() {
         Some("") => Err(invalid(format!("Empty {} not supported", part.entity_type))),
@@ -199,11 +199,11 @@ pub(crate) fn entity(parts: &[EntityData<'_>]) -> Result<QuotaEntity, Refused> {
         [one, other] if is(one, CLIENT_ID) && is(other, USER) => {
             Ok(QuotaEntity::PrincipalClient(user(other)?, name(one)?))
         }
-        _ => Err(invalid("A quota is for a user, a client-id, both of them, or a topic.")),
+        _ => Err(invalid("A quota entity must be a user, a client-id, both of them, or a topic.")),
     }
 }
 
-/// A change of one limit.
+/// A change to one limit of a quota. `None` removes the limit.
 struct Limit {
     key: &'static str,
     limit: Option<u64>,
@@ -217,7 +217,7 @@ impl Limit {
             return Ok(Self { key, limit: None });
         }
         let value = f64::from_bits(asked.value.cast_unsigned());
-        // 2^53: beyond it floats leave whole numbers out.
+        // Above 2^53, a float cannot represent every integer.
         if value.fract() != 0.0 || !(0.0..=9_007_199_254_740_992.0).contains(&value) {
             return Err(invalid(format!("Configuration {key} must be a whole number, not {value}")));
         }

@@ -1,7 +1,7 @@
-//! SaslHandshake and SaslAuthenticate: a client says who it is, and proves it.
+//! Handlers for SaslHandshake and SaslAuthenticate.
 //!
-//! Whoever fails hears the same after the same time, whatever was wrong, and has to connect again: so nobody learns who
-//! has a password here, and trying one out takes time.
+//! Every failed login gets the same error after the same delay, and the connection is closed. This hides which users
+//! exist and slows down password guessing.
 
 use std::future::pending;
 use std::time::Duration;
@@ -21,12 +21,12 @@ use crate::net::security::sasl::SaslMechanism;
 use crate::net::security::scram::{ClientFirst, Exchange};
 use crate::net::security::users;
 
-/// How long it takes to fail. Kafka's `connection.failed.authentication.delay.ms`.
+/// Minimum duration of a failed login. Kafka's `connection.failed.authentication.delay.ms`.
 const FAILURE_TIME: Duration = Duration::from_millis(100);
-/// Random bytes in a nonce.
+/// Number of random bytes in a SCRAM nonce.
 const NONCE_LEN: usize = 24;
 
-/// The client names a mechanism, and hears which there are.
+/// Handles SaslHandshake: selects the client's mechanism, and lists the enabled ones.
 pub(crate) async fn sasl_handshake(
     session: &Session,
     request: SaslHandshakeRequest<'_>,
@@ -51,7 +51,7 @@ pub(crate) async fn sasl_handshake(
     Some(SaslHandshakeResponse { error_code, mechanisms, ..Default::default() })
 }
 
-/// A step of the proof, as the mechanism wants it.
+/// Handles SaslAuthenticate, which carries one step of the SASL exchange.
 pub(crate) async fn sasl_authenticate(
     session: &Session,
     request: SaslAuthenticateRequest<'_>,
@@ -61,40 +61,41 @@ pub(crate) async fn sasl_authenticate(
         Some(SaslAuthenticateResponse { error_code, error_message: Some(message.into()), ..Default::default() })
     };
     let Some(proof) = session.standing().take_proof() else {
-        // Whoever is in already may stay.
+        // An already authenticated client keeps its connection.
         if !session.standing().is_known() {
             session.turn_away();
         }
-        return refused(error_code::ILLEGAL_SASL_STATE, "a SaslHandshake comes first");
+        return refused(error_code::ILLEGAL_SASL_STATE, "send SaslHandshake before SaslAuthenticate");
     };
     let Some(answer) = step(session, proof, &request.auth_bytes).await else {
-        return refused(error_code::SASL_AUTHENTICATION_FAILED, "no user here has this name and this password");
+        return refused(error_code::SASL_AUTHENTICATION_FAILED, "invalid user name or password");
     };
-    // There may be another step to come.
+    // Report the session lifetime only after the last step.
     let lifetime = session.sasl().and_then(|sasl| sasl.session_lifetime).filter(|_| session.is_served());
     let session_lifetime_ms = lifetime.map_or(0, |lifetime| i64::try_from(lifetime.as_millis()).unwrap_or(i64::MAX));
     Some(SaslAuthenticateResponse { auth_bytes: answer.into(), session_lifetime_ms, ..Default::default() })
 }
 
-/// A step of the proof without a header, as clients send it after version 0 of SaslHandshake. `None`: the connection is
-/// closed, which is all that such a client can be told.
+/// Handles a raw SASL token, which clients send without a request header after SaslHandshake version 0. Returns `None`
+/// on failure; closing the connection is the only way to report that to such a client.
 pub(crate) async fn answer_token(session: &Session, token: &[u8]) -> Option<Pieces> {
     let proof = session.standing().take_proof()?;
     let answer = step(session, proof, token).await?;
     let mut writer = Writer::new();
-    writer.i32(0); // the length
+    writer.i32(0); // placeholder for the frame length
     writer.bytes(&answer);
     Some(writer.finish_frame())
 }
 
-/// Logs somebody in who says name and password at once, in another protocol than Kafka's; false, after a while, if nobody
-/// has both. `token` is a message of PLAIN.
+/// Authenticates a client of a non-Kafka protocol with the SASL PLAIN message `token`. Returns false, after the failure
+/// delay, if the credentials are invalid.
 pub(crate) async fn log_in_plainly(session: &Session, token: &[u8]) -> bool {
     let proof = Proof { mechanism: SaslMechanism::Plain, is_bare: false, exchange: None };
     step(session, proof, token).await.is_some()
 }
 
-/// The answer to a step, or `None`, after a while, if the client has failed.
+/// Runs one step of the SASL exchange and returns the reply. Returns `None`, after the failure delay, if the login
+/// fails.
 async fn step(session: &Session, proof: Proof, token: &[u8]) -> Option<Vec<u8>> {
     let began = session.clock().uptime();
     let answer = judge(session, proof, token).await;
@@ -139,7 +140,7 @@ fn let_in(session: &Session, user: &str, mechanism: SaslMechanism) -> Option<()>
     session.standing().let_in(user, mechanism, until)
 }
 
-/// Name and password of a PLAIN message (RFC 4616). Whoever wants to act for another is refused.
+/// Parses the user name and password of a PLAIN message (RFC 4616). Rejects a request to act as another user.
 fn read_plain(token: &[u8]) -> Option<(&str, &[u8])> {
     let mut parts = token.splitn(3, |byte| *byte == 0);
     let (acts_for, user, password) = (parts.next()?, parts.next()?, parts.next()?);
@@ -182,7 +183,7 @@ mod tests {
         run(sasl_authenticate(session, request, 2)).unwrap()
     }
 
-    /// The last answer of a login.
+    /// Performs a login and returns its last response.
     fn log_in(
         session: &Session,
         mechanism: SaslMechanism,
@@ -201,7 +202,7 @@ mod tests {
     const ALL: [SaslMechanism; 3] = [SaslMechanism::Plain, SaslMechanism::ScramSha256, SaslMechanism::ScramSha512];
 
     #[test]
-    fn whoever_proves_a_password_is_in_under_that_name() {
+    fn correct_password_authenticates_as_that_user() {
         let broker = broker(&Clock::system());
         for mechanism in ALL {
             let session = session(&broker);
@@ -214,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_password_and_a_stranger_hear_the_same_and_are_shown_out() {
+    fn wrong_password_and_unknown_user_fail_identically() {
         let broker = broker(&Clock::system());
         for mechanism in ALL {
             let refusals = [("alice", "hunter2"), ("nobody", "open sesame"), ("alice", "")].map(|(user, password)| {
@@ -229,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn steps_out_of_order_and_mechanisms_that_are_not_offered_lead_nowhere() {
+    fn out_of_order_steps_and_disabled_mechanisms_fail() {
         let broker = broker(&Clock::system());
         let early = session(&broker);
         assert_eq!(say(&early, "\0alice\0open sesame").error_code, error_code::ILLEGAL_SASL_STATE);
@@ -239,7 +240,7 @@ mod tests {
         assert_eq!(shake(&scram_only, "PLAIN", 1), error_code::UNSUPPORTED_SASL_MECHANISM);
         assert!(scram_only.is_last());
 
-        // Where nobody has to log in, trying changes nothing.
+        // On a listener without SASL, a login attempt has no effect.
         let open = Session::for_test(&broker);
         assert_eq!(shake(&open, "PLAIN", 1), error_code::ILLEGAL_SASL_STATE);
         assert_eq!(say(&open, "\0alice\0open sesame").error_code, error_code::ILLEGAL_SASL_STATE);
@@ -247,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_login_holds_for_the_session_s_lifetime_and_is_renewed_by_the_same_user_only() {
+    fn session_expires_and_only_same_user_reauthenticates() {
         let clock = Clock::manual(Timestamp(0));
         let broker = broker(&clock);
         let session = session(&broker);
@@ -270,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn old_clients_send_their_tokens_bare() {
+    fn handshake_version_0_uses_raw_tokens() {
         let broker = broker(&Clock::system());
         let say = |session: &Session, token: &str| run(answer_token(session, token.as_bytes()));
         let session = session(&broker);

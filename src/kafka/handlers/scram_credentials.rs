@@ -1,4 +1,4 @@
-//! DescribeUserScramCredentials and AlterUserScramCredentials: who may log in, for Kafka's admin tools.
+//! Handlers for DescribeUserScramCredentials and AlterUserScramCredentials.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,12 +15,12 @@ use crate::kafka::protocol::messages::scram::{
 use crate::net::security::scram::{Credential, ITERATIONS_MIN, ScramHash};
 use crate::net::security::users;
 
-/// Kafka's limit. Whoever says a password as it is has this server iterate.
+/// Kafka's maximum SCRAM iteration count. It bounds the hashing that the broker does for a PLAIN login.
 const ITERATIONS_MAX: u32 = 16_384;
-/// The longest salt in bytes.
+/// Maximum salt length in bytes.
 const SALT_LEN_MAX: usize = 1024;
 
-/// What there is of passwords: for which mechanisms, and how often they are iterated.
+/// Handles DescribeUserScramCredentials, listing each user's mechanisms and iteration counts.
 pub(crate) async fn describe_user_scram_credentials(
     session: &Session,
     request: DescribeUserScramCredentialsRequest<'_>,
@@ -65,7 +65,7 @@ pub(crate) async fn describe_user_scram_credentials(
     Some(DescribeUserScramCredentialsResponse { results, ..Default::default() })
 }
 
-/// Sets and removes what is kept of passwords. The client has salted them; the password itself does not come here.
+/// Handles AlterUserScramCredentials. The client sends salted hashes, never the password itself.
 pub(crate) async fn alter_user_scram_credentials(
     session: &Session,
     request: AlterUserScramCredentialsRequest<'_>,
@@ -94,7 +94,7 @@ pub(crate) async fn alter_user_scram_credentials(
     Some(AlterUserScramCredentialsResponse { results, ..Default::default() })
 }
 
-/// Kafka's code for what is wrong, and words for people.
+/// Converts an error to a Kafka error code and message.
 fn refused(error: &Error) -> Refused {
     let code = match error {
         Error::Denied { .. } => error_code::CLUSTER_AUTHORIZATION_FAILED,
@@ -103,7 +103,7 @@ fn refused(error: &Error) -> Refused {
     Refused::new(code, error.to_string())
 }
 
-/// What is to be done about one user: all of it, or nothing if some of it cannot be.
+/// The credential changes requested for one user. They are applied all or nothing.
 #[derive(Default)]
 struct Wishes {
     seen: BTreeSet<ScramHash>,
@@ -115,9 +115,9 @@ struct Wishes {
 impl Wishes {
     fn add(&mut self, hash: Option<ScramHash>, add: impl FnOnce(ScramHash, &mut Self) -> Result<(), Refused>) {
         let added = match hash {
-            None => Err(Refused::new(error_code::UNSUPPORTED_SASL_MECHANISM, "there is no such mechanism")),
+            None => Err(Refused::new(error_code::UNSUPPORTED_SASL_MECHANISM, "unknown SCRAM mechanism")),
             Some(hash) if !self.seen.insert(hash) => {
-                Err(Refused::new(error_code::DUPLICATE_RESOURCE, "one mechanism is altered twice"))
+                Err(Refused::new(error_code::DUPLICATE_RESOURCE, "the request alters a credential twice"))
             }
             Some(hash) => add(hash, self),
         };
@@ -129,7 +129,7 @@ impl Wishes {
             return Err(refused);
         }
         if !users::is_name(name) {
-            let reason = "a name has 1 to 249 bytes and no control characters";
+            let reason = "a user name must have 1 to 249 bytes and no control characters";
             return Err(Refused::new(error_code::UNACCEPTABLE_CREDENTIAL, reason));
         }
         match session
@@ -138,9 +138,7 @@ impl Wishes {
             .and_then(|()| users::alter(session.broker(), name, &self.gone, self.new))
         {
             Ok(true) => Ok(()),
-            Ok(false) => {
-                Err(Refused::new(error_code::RESOURCE_NOT_FOUND, "there is no such user with such a password"))
-            }
+            Ok(false) => Err(Refused::new(error_code::RESOURCE_NOT_FOUND, "the user has no such credential to delete")),
             Err(error) => Err(refused(&error)),
         }
     }
@@ -150,18 +148,18 @@ fn credential(hash: ScramHash, upsertion: &ScramCredentialUpsertion<'_>) -> Resu
     let refuse = |reason: String| Err(Refused::new(error_code::UNACCEPTABLE_CREDENTIAL, reason));
     let iterations = u32::try_from(upsertion.iterations).unwrap_or(0);
     if !(ITERATIONS_MIN..=ITERATIONS_MAX).contains(&iterations) {
-        return refuse(format!("{ITERATIONS_MIN} to {ITERATIONS_MAX} iterations are allowed"));
+        return refuse(format!("the iteration count must be {ITERATIONS_MIN} to {ITERATIONS_MAX}"));
     }
     if !(1..=SALT_LEN_MAX).contains(&upsertion.salt.len()) {
-        return refuse(format!("a salt of 1 to {SALT_LEN_MAX} bytes is allowed"));
+        return refuse(format!("the salt must have 1 to {SALT_LEN_MAX} bytes"));
     }
     if upsertion.salted_password.len() != hash.len() {
-        return refuse(format!("a salted password has {} bytes here", hash.len()));
+        return refuse(format!("the salted password must have {} bytes for this mechanism", hash.len()));
     }
     Ok(Credential::of_salted(hash, &upsertion.salted_password, upsertion.salt.to_vec(), iterations))
 }
 
-/// Kafka's number of a mechanism.
+/// Returns Kafka's wire code for a SCRAM mechanism.
 fn number(hash: ScramHash) -> i8 {
     hash.number().cast_signed()
 }
@@ -207,7 +205,7 @@ mod tests {
         response.results.into_iter().map(|result| (result.user.into(), result.error_code)).collect()
     }
 
-    /// Name, error code, mechanisms with their iterations.
+    /// A described user: the name, the error code, and each mechanism with its iteration count.
     type Described = (String, i16, Vec<(i8, i32)>);
 
     fn describe(session: &Session, users: Option<&[&'static str]>) -> Vec<Described> {
@@ -222,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_tool_has_set_is_told_and_lets_the_user_in() {
+    fn upserted_credential_is_described_and_verifies_password() {
         let broker = Broker::in_memory().unwrap();
         let session = Session::for_test(&broker);
         assert_eq!(describe(&session, None), []);
@@ -239,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_becomes_a_super_user_by_giving_one_another_password() {
+    fn changing_super_user_password_cannot_escalate_privileges() {
         let open = |super_users: &[&str]| {
             let super_users: Vec<_> = super_users.iter().map(|name| name.parse::<Principal>().unwrap()).collect();
             Broker::builder().in_memory().super_users(super_users).open().unwrap()
@@ -250,7 +248,7 @@ mod tests {
             told.into_iter().map(|(_, code)| code).collect::<Vec<_>>()
         };
         let broker = open(&["User:admin"]);
-        assert_eq!(alter_both(&broker), [31, 31], "there are no rules yet");
+        assert_eq!(alter_both(&broker), [31, 31], "there are no ACLs yet");
         let anonymous = Principal::anonymous();
         broker.acls().add([Acl::allow(anonymous, Operation::Alter, Resource::CLUSTER)]).unwrap();
         assert_eq!(alter_both(&broker), [31, 0]);
@@ -260,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn of_wishes_that_cannot_be_none_is_carried_out() {
+    fn invalid_credential_changes_are_not_applied() {
         let broker = Broker::in_memory().unwrap();
         let session = Session::for_test(&broker);
         let short = ScramCredentialUpsertion { salted_password: b"short".into(), ..upsertion("short", 1, 4096) };

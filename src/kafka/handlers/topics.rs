@@ -1,4 +1,4 @@
-//! CreateTopics, DeleteTopics and CreatePartitions: topics come, go and grow.
+//! Handlers for CreateTopics, DeleteTopics and CreatePartitions.
 
 use std::collections::HashSet;
 use std::future::pending;
@@ -18,7 +18,7 @@ use crate::kafka::protocol::messages::topics::{
     DeleteTopicsRequest, DeleteTopicsResponse,
 };
 
-/// Answers CreateTopics. Each topic is made, or refused, for itself.
+/// Handles CreateTopics. Each topic succeeds or fails independently.
 pub(crate) async fn create_topics(
     session: &Session,
     request: CreateTopicsRequest<'_>,
@@ -35,9 +35,9 @@ pub(crate) async fn create_topics(
             session.blocking(|| create(session, topic, request.validate_only)).await
         };
         let name = topic.name.clone().into_owned().into();
-        // Empty rather than null, also where there is none: Java's admin client stumbles over null.
+        // `configs` is empty rather than null, even on errors, because Java's admin client fails on null.
         topics.push(match made {
-            // Who may not hear of settings hears of none.
+            // Omit the settings if the client lacks the DescribeConfigs permission.
             Ok((id, _)) if !session.caller().may(Operation::DescribeConfigs, &Resource::topic(&*topic.name)) => {
                 CreatableTopicResult {
                     name,
@@ -67,7 +67,7 @@ pub(crate) async fn create_topics(
     Some(CreateTopicsResponse { topics, ..Default::default() })
 }
 
-/// Makes one topic, or only says how it would be; then it has no id.
+/// Creates one topic. If `is_trial` is set, only validates the request and returns no real topic ID.
 fn create(session: &Session, wanted: &CreatableTopic<'_>, is_trial: bool) -> Result<(TopicId, TopicConfig), Refused> {
     let registry = session.registry();
     if !session.caller().may(Operation::Create, &Resource::CLUSTER) {
@@ -91,8 +91,8 @@ fn create(session: &Session, wanted: &CreatableTopic<'_>, is_trial: bool) -> Res
     Ok((topic.id(), config))
 }
 
-/// Waits for a moment where fewer nodes are known than are asked for: a client may have heard of one that has just come
-/// before this node has.
+/// Waits briefly if fewer than `nodes` nodes are known, because the client may have learned of a new node before this
+/// one.
 async fn until_known(session: &Session, nodes: i16) {
     const PAUSE: Duration = Duration::from_millis(20);
     const PAUSES: u32 = 25;
@@ -105,7 +105,7 @@ async fn until_known(session: &Session, nodes: i16) {
     }
 }
 
-/// How many partitions a new topic gets, if the replicas that are asked for can be had.
+/// Returns the partition count of a new topic, after checking the requested replication.
 fn partitions(session: &Session, wanted: &CreatableTopic<'_>, default: u32) -> Result<u32, Refused> {
     if !wanted.assignments.is_empty() {
         return assigned(session, wanted);
@@ -127,8 +127,8 @@ fn check_count(count: i32) -> Result<u32, Refused> {
     allowed.ok_or_else(|| Refused::new(error_code::INVALID_PARTITIONS, message()))
 }
 
-/// All topics have as many replicas: whoever asks for fewer gets more. Suites and tools that were written for a cluster
-/// ask for three by habit: the port can be told to take that for as many as there are.
+/// Checks a requested replication factor. All topics have the same replica count, so a lower factor is raised to it.
+/// Tools often request 3 by default, so the listener can be configured to accept a higher factor too.
 fn check_replicas(session: &Session, factor: i16) -> Result<(), Refused> {
     let (nodes, replicas) = (session.nodes().len(), session.replicas());
     let message = match factor {
@@ -144,7 +144,7 @@ fn check_replicas(session: &Session, factor: i16) -> Result<(), Refused> {
     Err(Refused::new(error_code::INVALID_REPLICATION_FACTOR, message))
 }
 
-/// The same where the client says itself which broker has which partition.
+/// Validates a manual replica assignment, and returns its partition count.
 fn assigned(session: &Session, wanted: &CreatableTopic<'_>) -> Result<u32, Refused> {
     let invalid = |message: String| Err(Refused::new(error_code::INVALID_REPLICA_ASSIGNMENT, message));
     for (what, number) in
@@ -181,14 +181,14 @@ fn check_brokers(session: &Session, brokers: &[i32]) -> Result<(), Refused> {
     Err(Refused::new(error_code::INVALID_REPLICA_ASSIGNMENT, message))
 }
 
-/// Answers DeleteTopics: topics by their names, or, in late versions, by their ids.
+/// Handles DeleteTopics, which names topics by name or, from version 6, also by ID.
 pub(crate) async fn delete_topics(
     session: &Session,
     request: DeleteTopicsRequest<'_>,
     _version: i16,
 ) -> Option<DeleteTopicsResponse<'static>> {
     let by_name = |name| DeleteTopicState { name: Some(name), ..Default::default() };
-    // One of the two is empty, by version.
+    // Depending on the version, one of the two lists is empty.
     let wanted: Vec<_> = request.topics.into_iter().chain(request.topic_names.into_iter().map(by_name)).collect();
     let twice = repeated(wanted.iter().map(identity));
     let mut seen = HashSet::new();
@@ -219,7 +219,7 @@ pub(crate) async fn delete_topics(
     Some(DeleteTopicsResponse { responses, ..Default::default() })
 }
 
-/// What a topic is called in a request that deletes it.
+/// Returns the name and ID by which a DeleteTopics request identifies a topic.
 fn identity<'a>(topic: &'a DeleteTopicState<'_>) -> (Option<&'a str>, [u8; 16]) {
     (topic.name.as_deref(), topic.topic_id)
 }
@@ -242,7 +242,7 @@ fn delete(session: &Session, topic: &DeleteTopicState<'_>) -> Result<(TopicName,
             TopicName::new_for_users(session.name_of(id).map_err(unknown)?.as_str()).map_err(Error::from)?
         }
     };
-    // By id only what is there has come so far; by name it is not to be told whether it is.
+    // Authorize before looking up the name, so that the error does not reveal whether the topic exists.
     check(session, Operation::Delete, &Resource::topic(name.as_str())).map_err(denied)?;
     let unknown = || {
         let message = "This server does not host this topic-partition.";
@@ -253,7 +253,7 @@ fn delete(session: &Session, topic: &DeleteTopicState<'_>) -> Result<(TopicName,
     Ok((name, entry.id))
 }
 
-/// Answers CreatePartitions: how many a topic shall have, which is more than it has.
+/// Handles CreatePartitions, which increases a topic's partition count.
 pub(crate) async fn create_partitions(
     session: &Session,
     request: CreatePartitionsRequest<'_>,
@@ -308,7 +308,7 @@ fn grow(session: &Session, wanted: &CreatePartitionsTopic<'_>, is_trial: bool) -
     Ok(())
 }
 
-/// What occurs more than once.
+/// Returns the items that occur more than once.
 fn repeated<T: Eq + std::hash::Hash + Clone>(items: impl Iterator<Item = T>) -> HashSet<T> {
     let mut seen = HashSet::new();
     items.filter(|item| !seen.insert(item.clone())).collect()
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_is_made_as_asked_and_the_answer_says_how_it_is() {
+    fn created_topic_matches_request_and_response() {
         let broker = Broker::in_memory().unwrap();
         let session = Session::for_test(&broker);
         let orders = CreatableTopic { num_partitions: 3, ..with(wanted("orders"), "retention.ms", "60000") };
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_made_is_refused_with_kafka_s_code_and_an_empty_list() {
+    fn invalid_topic_gets_kafka_code_and_empty_configs() {
         let session = Session::for_test(&Broker::in_memory().unwrap());
         assert_eq!(make_one(&session, wanted("there")).error_code, 0);
         let cases = [
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn more_replicas_than_there_are_can_be_taken_for_one() {
+    fn excess_replication_factor_is_accepted_when_configured() {
         let limits = Limits { any_replication_factor: true, ..Limits::default() };
         let session = Session::with_limits(&Broker::in_memory().unwrap(), limits);
         let made = make_one(&session, CreatableTopic { replication_factor: 3, ..wanted("a") });
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trial_makes_nothing_and_a_name_given_twice_is_made_by_neither() {
+    fn validate_only_and_duplicate_names_create_nothing() {
         let session = Session::for_test(&Broker::in_memory().unwrap());
         let request = CreateTopicsRequest { topics: vec![wanted("a")], validate_only: true, ..Default::default() };
         let tried = run(create_topics(&session, request, 7)).expect("an answer").topics.remove(0);
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn partitions_can_be_assigned_to_the_one_broker_and_to_no_other() {
+    fn manual_assignment_accepts_only_this_broker() {
         let session = Session::for_test(&Broker::in_memory().unwrap());
         let assigned = |name, partitions: &[(i32, i32)]| CreatableTopic {
             name,
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_is_deleted_by_name_or_id_and_made_anew_it_has_another_id() {
+    fn topic_deletes_by_name_or_id_and_recreates_with_new_id() {
         let session = Session::for_test(&Broker::in_memory().unwrap());
         let by_name = |name| DeleteTopicState { name: Some(Cow::Borrowed(name)), ..Default::default() };
         let by_id = |topic_id| DeleteTopicState { topic_id, ..Default::default() };
@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_grows_and_never_shrinks() {
+    fn partition_count_grows_but_never_shrinks() {
         let session = Session::for_test(&Broker::in_memory().unwrap());
         make_one(&session, wanted("a"));
         let grow = |name: &'static str, count, assignments, validate_only| {

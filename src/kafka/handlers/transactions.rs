@@ -1,4 +1,4 @@
-//! AddPartitionsToTxn, AddOffsetsToTxn, TxnOffsetCommit and EndTxn: what a transactional producer says.
+//! Handlers for AddPartitionsToTxn, AddOffsetsToTxn, TxnOffsetCommit and EndTxn.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -23,11 +23,11 @@ use crate::kafka::resolve::topic_of;
 use crate::kafka::txn::coordinator::{Book, Transactions, failed};
 use crate::kafka::txn::metadata::{Claim, PendingCommit};
 
-/// A partition is not added because another one cannot be.
+/// Kafka's error code for a partition that was not added because another partition in the request failed.
 const OPERATION_NOT_ATTEMPTED: i16 = 55;
 
-/// Does something with a transaction, which may wait for the disk, if the client may have its name. The code, 0 for
-/// none.
+/// Authorizes transactional ID `name` and runs `act`, which may block, on the coordinator. Returns the error code, or
+/// 0.
 async fn with(session: &Session, name: &str, act: impl FnOnce(&Book) -> Result<(), i16> + Send) -> i16 {
     if let Err(code) = check(session, Operation::Write, &Resource::transactional_id(name)) {
         return code;
@@ -37,19 +37,19 @@ async fn with(session: &Session, name: &str, act: impl FnOnce(&Book) -> Result<(
             book.expire(session.broker());
             act(&book).map_err(|code| book.refuse(code))
         }
-        // Nobody has ever begun.
+        // This broker has never had a transactional producer.
         Ok(None) => Err(error_code::INVALID_PRODUCER_ID_MAPPING),
         Err(error) => Err(failed(error)),
     });
     done.await.err().unwrap_or(0)
 }
 
-/// Before version 2 of these requests clients do not know the newer word for it.
+/// Maps `PRODUCER_FENCED` to `INVALID_PRODUCER_EPOCH` for request versions before 2, whose clients do not know it.
 fn worded(code: i16, version: i16) -> i16 {
     if code == error_code::PRODUCER_FENCED && version < 2 { error_code::INVALID_PRODUCER_EPOCH } else { code }
 }
 
-/// A transaction is about to write to partitions: to all that it names, or to none.
+/// Handles AddPartitionsToTxn. Either all partitions of a transaction are added, or none.
 pub(crate) async fn add_partitions_to_txn(
     session: &Session,
     request: AddPartitionsToTxnRequest<'_>,
@@ -116,7 +116,7 @@ async fn add(
     results
 }
 
-/// A transaction is about to commit offsets of a group: there is nothing to prepare for that but the transaction.
+/// Handles AddOffsetsToTxn. It only starts the transaction if needed; the group requires no preparation.
 pub(crate) async fn add_offsets_to_txn(
     session: &Session,
     request: AddOffsetsToTxnRequest<'_>,
@@ -130,7 +130,7 @@ pub(crate) async fn add_offsets_to_txn(
     Some(AddOffsetsToTxnResponse { error_code: worded(code, version), ..Default::default() })
 }
 
-/// Offsets that are committed if the transaction is.
+/// Handles TxnOffsetCommit. The offsets take effect if the transaction commits.
 pub(crate) async fn txn_offset_commit(
     session: &Session,
     request: TxnOffsetCommitRequest<'_>,
@@ -181,7 +181,8 @@ fn note(
     TxnOffsetCommitResponseTopic { name: Cow::Owned(asked.name.to_string()), partitions, ..Default::default() }
 }
 
-/// Whether a member of a group may still commit for it. Who does not say to be one is not asked.
+/// Checks that the client may commit for the group. Membership is checked only if the request names a member or
+/// generation.
 async fn may_commit(session: &Session, request: &TxnOffsetCommitRequest<'_>) -> Result<(), i16> {
     check(session, Operation::Read, &Resource::group(&*request.group_id))?;
     if request.group_id.is_empty() {
@@ -194,11 +195,11 @@ async fn may_commit(session: &Session, request: &TxnOffsetCommitRequest<'_>) -> 
     let group = groups.find(&request.group_id).ok_or(error_code::ILLEGAL_GENERATION)?;
     let instance = request.group_instance_id.as_deref();
     let caller = Caller { member: &request.member_id, instance, generation: request.generation_id };
-    // Nothing for now: that is allowed to whoever may commit something.
+    // An empty commit runs the membership checks without storing anything.
     group.commit(caller, &[]).map_err(|error| error_code::coordinator_code(&error))?.map(drop)
 }
 
-/// Ends a transaction.
+/// Handles EndTxn, which commits or aborts a transaction.
 pub(crate) async fn end_txn(
     session: &Session,
     request: EndTxnRequest<'_>,

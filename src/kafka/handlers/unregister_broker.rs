@@ -1,4 +1,4 @@
-//! UnregisterBroker: a node leaves its cluster for good.
+//! Handler for UnregisterBroker.
 
 use crate::broker::auth::resource::{Operation, Resource};
 
@@ -8,13 +8,14 @@ use crate::kafka::context::Session;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::metadata::{UnregisterBrokerRequest, UnregisterBrokerResponse};
 
-/// Has others take over what a node leads and has, and then counts it no more. It may be gone already.
+/// Handles UnregisterBroker: moves a node's leaderships and replicas to other nodes, and removes it from the cluster.
+/// The node may already be down.
 pub(crate) async fn unregister_broker(
     session: &Session,
     request: UnregisterBrokerRequest<'_>,
     _version: i16,
 ) -> Option<UnregisterBrokerResponse<'static>> {
-    // Most nodes decide on it, and that is waited for.
+    // The removal blocks until a quorum has committed it.
     let (error_code, error_message) = outcome(session.blocking(|| dismiss(session, request.broker_id)).await);
     Some(UnregisterBrokerResponse { error_code, error_message, ..Default::default() })
 }
@@ -26,9 +27,9 @@ fn dismiss(session: &Session, node: i32) -> Result<(), Refused> {
         return Ok(());
     }
     Err(if session.nodes().iter().any(|known| known.id == node) {
-        let message = "it is the last member that stays: to end the cluster, close it and remove its directory";
+        let message = "cannot remove the last node; to end the cluster, stop the node and delete its data directory";
         Refused::new(error_code::INVALID_REQUEST, message)
     } else {
-        Refused::new(error_code::BROKER_ID_NOT_REGISTERED, format!("node {node} is no member of the cluster"))
+        Refused::new(error_code::BROKER_ID_NOT_REGISTERED, format!("node {node} is not a member of the cluster"))
     })
 }

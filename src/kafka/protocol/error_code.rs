@@ -1,26 +1,26 @@
-//! Kafka's numbers for what goes wrong, by Kafka's names.
+//! Kafka's error codes, and the mapping from Headwater's errors to them.
 //!
-//! Clients act on the number alone: some make them try again, some ask for metadata first, some end them. So an error
-//! of ours becomes the one after which a client does what would help here.
+//! Clients act on the code alone: they retry, refresh their metadata, or fail. Each error is therefore mapped to the
+//! code that triggers the right reaction.
 
-#![allow(dead_code, reason = "a list: some are for layers that are not there yet")]
+#![allow(dead_code, reason = "some of Kafka's codes are listed but never sent")]
 
 use std::fmt;
 
 use crate::common::error::Error;
 
-/// One of Kafka's errors, as a client hears it: a number for which there is a name.
+/// A Kafka protocol error code. The associated constants have Kafka's names.
 ///
 /// ```
 /// use headwater::fault::ErrorCode;
 /// assert_eq!(ErrorCode::NOT_LEADER_OR_FOLLOWER, ErrorCode(6));
 /// assert_eq!(ErrorCode(6).to_string(), "NOT_LEADER_OR_FOLLOWER");
-/// assert_eq!(ErrorCode(999).to_string(), "error 999"); // clients take unknown ones for UNKNOWN_SERVER_ERROR
+/// assert_eq!(ErrorCode(999).to_string(), "error 999"); // clients treat unknown codes as UNKNOWN_SERVER_ERROR
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct ErrorCode(pub i16);
 
-/// Makes constants of each name.
+/// Defines each error code as an `i16` constant and as an [`ErrorCode`] constant.
 macro_rules! codes {
     ($($number:literal $name:ident)*) => {
         $(#[allow(missing_docs, reason = "Kafka's names say what they mean")] pub(crate) const $name: i16 = $number;)*
@@ -134,7 +134,7 @@ codes! {
     128 INVALID_REGULAR_EXPRESSION
 }
 
-/// What a client is told of an error that its request met.
+/// Returns the Kafka error code for an error that a request encountered.
 pub(crate) fn code(error: &Error) -> i16 {
     match error {
         Error::UnknownTopic { .. } | Error::TopicDeleted { .. } | Error::UnknownPartition { .. } => {
@@ -151,7 +151,7 @@ pub(crate) fn code(error: &Error) -> i16 {
         Error::OutOfOrderSequence { .. } => OUT_OF_ORDER_SEQUENCE_NUMBER,
         Error::ProducerFenced { .. } => INVALID_PRODUCER_EPOCH,
         Error::NoTransaction { .. } => INVALID_TXN_STATE,
-        // Clients try these again, for as long as they were told to.
+        // Clients retry this code until their own timeout expires.
         Error::StorageFull { .. } | Error::Io { .. } | Error::Fenced { .. } | Error::Damaged(_) => KAFKA_STORAGE_ERROR,
         // This node cannot use its files, or relays another node's failure as text. The request is not at fault.
         Error::Unsupported { .. }

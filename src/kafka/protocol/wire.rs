@@ -1,10 +1,11 @@
-//! Kafka's primitive types on the wire: strangers' bytes in, borrowed; responses out, records lent and not copied.
+//! Encoding of Kafka's primitive types. Decoding borrows from the untrusted input, and encoding references record
+//! batches instead of copying them.
 //!
-//! Each type has two forms. From some version on, each message is *flexible*: lengths are varints, one more than they
-//! say, and every struct ends with *tagged fields*, which whoever does not know them skips. Reader and writer are told
-//! by the message which form holds.
+//! Each type has two encodings. From a certain version on, a message is *flexible*: a length is a varint of the length
+//! plus one, and every struct ends with *tagged fields*, which a reader skips if it does not know them. The message
+//! tells the reader or writer which encoding to use.
 //!
-//! Any bytes give a value or a [`WireError`]. What is allocated follows what has been read, not what a count claims.
+//! Any input yields a value or a [`WireError`]. Allocation grows with the bytes read, not with a declared count.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -16,17 +17,17 @@ use std::sync::Arc;
 
 /// A request or a response.
 pub(crate) trait Message<'a>: Field<'a> {
-    /// The API's number, the same for request and response.
+    /// The API key, which the request and the response share.
     const KEY: i16;
-    /// The versions that are read and written.
+    /// The versions that can be decoded and encoded.
     const VERSIONS: RangeInclusive<i16>;
-    /// The first flexible version; `i16::MAX` where there is none.
+    /// The first flexible version, or `i16::MAX` if there is none.
     const FLEXIBLE_FROM: i16;
 
-    /// Reads a body. What the version does not have is left at its default.
+    /// Decodes a message body. Fields that `version` lacks keep their defaults.
     ///
     /// # Errors
-    /// If the bytes are no such message, or the version is not one of [`VERSIONS`](Self::VERSIONS).
+    /// Fails if the bytes are malformed, or the version is not in [`VERSIONS`](Self::VERSIONS).
     fn read(reader: &mut Reader<'a>, version: i16) -> Result<Self, WireError> {
         if !Self::VERSIONS.contains(&version) {
             return Err(WireError::Version { version });
@@ -35,7 +36,7 @@ pub(crate) trait Message<'a>: Field<'a> {
         Self::read_field(reader, version)
     }
 
-    /// Writes a body. What the version does not have is left out.
+    /// Encodes a message body, omitting the fields that `version` lacks.
     fn write(&self, writer: &mut Writer, version: i16) {
         debug_assert!(Self::VERSIONS.contains(&version), "API {} has no version {version}", Self::KEY);
         writer.flexible = version >= Self::FLEXIBLE_FROM;
@@ -43,42 +44,42 @@ pub(crate) trait Message<'a>: Field<'a> {
     }
 }
 
-/// Why bytes are no message.
+/// An error from decoding a Kafka message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum WireError {
-    #[error("{wanted} bytes are wanted where {left} are left")]
+    #[error("the message is truncated: a field needs {wanted} bytes, but only {left} remain")]
     Short { wanted: usize, left: usize },
-    #[error("an array claims {count} elements where {left} bytes are left")]
+    #[error("an array declares {count} elements, but only {left} bytes remain")]
     Count { count: usize, left: usize },
-    #[error("its arrays would take more than {ARRAYS_MAX} bytes of memory")]
+    #[error("the message's arrays would need more than {ARRAYS_MAX} bytes of memory")]
     Large,
-    #[error("a length is {length}")]
+    #[error("a field has the invalid length {length}")]
     Length { length: i32 },
-    #[error("a length has more than 32 bits")]
+    #[error("a varint is longer than 32 bits")]
     Varint,
-    #[error("a text is not UTF-8")]
+    #[error("a string is not valid UTF-8")]
     Utf8,
-    #[error("something is null that must not be")]
+    #[error("a non-nullable field is null")]
     Null,
-    #[error("version {version} is not known here")]
+    #[error("version {version} of this API is not supported")]
     Version { version: i16 },
 }
 
-/// What all arrays of one message may take in memory. An element takes up to some 30 times its bytes on the wire: this
-/// keeps a frame full of empty names from becoming gigabytes, and is far above what any client sends.
+/// Memory limit for all arrays of one message. An element can take about 30 times its wire size, so a frame full of
+/// empty names could otherwise need gigabytes. The limit is far above what real clients send.
 const ARRAYS_MAX: usize = 64 << 20;
 
-/// For how many elements there is room before the first is read. Beyond, an array grows with what was read.
+/// Maximum number of array elements to preallocate. Beyond that, an array grows as its elements are read.
 const ELEMENTS_AHEAD: usize = 64;
 
 // ── Reading ──
 
-/// Reads from the front of a frame, and borrows from it.
+/// A decoder that reads from the front of a frame and borrows from it.
 #[derive(Clone, Debug)]
 pub(crate) struct Reader<'a> {
     rest: &'a [u8],
     flexible: bool,
-    /// What is left of [`ARRAYS_MAX`].
+    /// The remaining part of the [`ARRAYS_MAX`] memory budget.
     arrays_left: usize,
 }
 
@@ -87,7 +88,7 @@ impl<'a> Reader<'a> {
         Self { rest: bytes, flexible: false, arrays_left: ARRAYS_MAX }
     }
 
-    /// What has not been read yet.
+    /// Returns the unread bytes.
     #[cfg(test)]
     pub(crate) fn rest(&self) -> &'a [u8] {
         self.rest
@@ -115,7 +116,7 @@ impl<'a> Reader<'a> {
         self.array().map(i32::from_be_bytes)
     }
 
-    /// An unsigned number of up to 32 bits, seven to a byte, the lowest first.
+    /// Reads an unsigned varint of up to 32 bits: seven bits per byte, least significant first.
     fn varint(&mut self) -> Result<u32, WireError> {
         let mut value = 0;
         for shift in (0..35).step_by(7) {
@@ -132,7 +133,7 @@ impl<'a> Reader<'a> {
         Err(WireError::Varint)
     }
 
-    /// A length, or none for null. Texts have 16 bits for it, everything else 32, where the message is not flexible.
+    /// Reads a length, or `None` for null. In non-flexible messages, string lengths have 16 bits and all others 32.
     fn length(&mut self, is_text: bool) -> Result<Option<usize>, WireError> {
         if self.flexible {
             return Ok((self.varint()? as usize).checked_sub(1));
@@ -145,8 +146,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads a struct's tagged fields, if it has any in this version. `known` is called for each and reads it, or does
-    /// not if it does not know the tag.
+    /// Reads a struct's tagged fields, if this version is flexible. Calls `known` for each field; it may ignore unknown
+    /// tags.
     pub(crate) fn tagged(
         &mut self,
         mut known: impl FnMut(u32, &mut Reader<'a>) -> Result<(), WireError>,
@@ -164,12 +165,12 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Passes over a struct's tagged fields, where it knows none.
+    /// Skips all tagged fields of a struct.
     pub(crate) fn skip_tagged(&mut self) -> Result<(), WireError> {
         self.tagged(|_, _| Ok(()))
     }
 
-    /// Passes over the tagged fields that end the header of a flexible message.
+    /// Skips the tagged fields at the end of a flexible message's header.
     pub(crate) fn skip_header_tags(&mut self) -> Result<(), WireError> {
         self.flexible = true;
         self.skip_tagged()
@@ -178,14 +179,14 @@ impl<'a> Reader<'a> {
 
 // ── Writing ──
 
-/// A tag, and who writes what belongs to it.
+/// A tag and the closure that writes its value.
 pub(crate) type TaggedField<'a> = (u32, &'a dyn Fn(&mut Writer));
 
-/// Writes a message into memory of its own, and notes where the bytes of others go between.
+/// An encoder that writes into its own buffer, and records where shared record bytes are spliced in.
 #[derive(Debug, Default)]
 pub(crate) struct Writer {
     bytes: Vec<u8>,
-    /// Each with the place in `bytes` before which it goes, in order.
+    /// The shared pieces in order, each with its insertion position in `bytes`.
     lent: Vec<(usize, Piece)>,
     flexible: bool,
 }
@@ -215,19 +216,19 @@ impl Writer {
         self.bytes.push(value as u8);
     }
 
-    /// As [`Reader::length`].
+    /// Writes a length, or null for `None`, in the encoding that [`Reader::length`] reads.
     fn length(&mut self, length: Option<usize>, is_text: bool) {
-        let length = length.map_or(-1, |length| i32::try_from(length).expect("no message has 2 GiB"));
+        let length = length.map_or(-1, |length| i32::try_from(length).expect("a message is smaller than 2 GiB"));
         if self.flexible {
             self.varint((length + 1).cast_unsigned());
         } else if is_text {
-            self.i16(i16::try_from(length).expect("`text` cuts what is longer"));
+            self.i16(i16::try_from(length).expect("`text` truncates longer strings"));
         } else {
             self.i32(length);
         }
     }
 
-    /// A text that has no room in 16 bits is cut: better a short message for people than a length that lies.
+    /// Writes a string. A string too long for a 16-bit length is truncated, so that the length stays correct.
     fn text(&mut self, text: Option<&str>) {
         let text = match text {
             Some(long) if !self.flexible => Some(&long[..long.floor_char_boundary(i16::MAX as usize)]),
@@ -242,23 +243,23 @@ impl Writer {
         self.bytes(blob.unwrap_or_default());
     }
 
-    /// Ends a struct with its tagged fields, in the order of their tags, if there are any in this version.
+    /// Writes the tagged fields that end a struct, if this version is flexible. `fields` must be in tag order.
     pub(crate) fn tagged(&mut self, fields: &[TaggedField<'_>]) {
         if !self.flexible {
             return;
         }
-        self.varint(fields.len() as u32); // a handful
+        self.varint(fields.len() as u32); // a struct has few tagged fields
         for (tag, write) in fields {
             let mut value = Writer { flexible: true, ..Writer::default() };
             write(&mut value);
-            assert!(value.lent.is_empty(), "tag {tag} has records, and no tagged field has");
+            assert!(value.lent.is_empty(), "tagged field {tag} must not contain records");
             self.varint(*tag);
-            self.varint(u32::try_from(value.bytes.len()).expect("no message has 2 GiB"));
+            self.varint(u32::try_from(value.bytes.len()).expect("a message is smaller than 2 GiB"));
             self.bytes(&value.bytes);
         }
     }
 
-    /// What was written, in order.
+    /// Returns the written bytes, with the shared pieces spliced in.
     pub(crate) fn finish(self) -> Pieces {
         let len = self.bytes.len();
         let own: Lender = Arc::new(self.bytes);
@@ -273,7 +274,7 @@ impl Writer {
         pieces
     }
 
-    /// What was written, as a frame: the first four bytes, whatever they are, become the length of the others.
+    /// Returns the written bytes as a frame. The first four bytes are overwritten with the length of the rest.
     pub(crate) fn finish_frame(mut self) -> Pieces {
         let lent = self.lent.iter().map(|(_, piece)| piece.range.len());
         let len = self.bytes.len() + lent.sum::<usize>();
@@ -284,57 +285,57 @@ impl Writer {
     }
 }
 
-// ── Lent bytes ──
+// ── Shared bytes ──
 
-/// Who keeps bytes alive and in their place: a segment's map, or a vector.
+/// A shared owner that keeps bytes alive at a fixed address: a segment's memory map, or a vector.
 pub(crate) type Lender = Arc<dyn AsRef<[u8]> + Send + Sync>;
 
-/// Record batches on their way to a client.
+/// The record batches in a response.
 pub(crate) type Records = Pieces;
 
-/// Bytes that lie in several places and are read as one run.
+/// A byte sequence that consists of slices of several shared buffers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Pieces {
     pieces: VecDeque<Piece>,
     len: usize,
-    /// Bytes that were written for these alone.
+    /// Number of bytes allocated for this sequence alone, as opposed to shared with a log.
     own: usize,
 }
 
 #[derive(Clone)]
 struct Piece {
     lender: Lender,
-    /// Never empty, and inside of what the lender has.
+    /// The range in the owner's bytes. It is never empty or out of bounds.
     range: Range<usize>,
 }
 
 impl Piece {
     fn bytes(&self) -> &[u8] {
-        (*self.lender).as_ref().get(self.range.clone()).expect("a lender's bytes stay as long as they are lent")
+        (*self.lender).as_ref().get(self.range.clone()).expect("a shared buffer does not shrink while it is referenced")
     }
 }
 
 impl Pieces {
-    /// Adds all that `lender` has.
+    /// Appends all bytes of `lender`, without copying.
     pub(crate) fn push(&mut self, lender: Lender) {
         let len = (*lender).as_ref().len();
         self.push_range(lender, 0..len);
     }
 
-    /// Adds a part of what `lender` has.
+    /// Appends a range of the bytes of `lender`, without copying.
     ///
     /// # Panics
-    /// If it has no such part.
+    /// If the range is out of bounds.
     pub(crate) fn push_range(&mut self, lender: Lender, range: Range<usize>) {
         let has = (*lender).as_ref().len();
-        assert!(range.start <= range.end && range.end <= has, "{range:?} of {has} lent bytes");
+        assert!(range.start <= range.end && range.end <= has, "{range:?} is out of bounds for {has} bytes");
         if !range.is_empty() {
             self.len += range.len();
             self.pieces.push_back(Piece { lender, range });
         }
     }
 
-    /// The length of all pieces together, in bytes.
+    /// Returns the total length in bytes.
     pub(crate) fn len(&self) -> usize {
         self.len
     }
@@ -343,7 +344,7 @@ impl Pieces {
         self.len == 0
     }
 
-    /// What is held in memory until all is written, in bytes: not what is lent.
+    /// Returns the memory in bytes that is held until the sequence has been written, excluding shared record data.
     pub(crate) fn memory(&self) -> usize {
         self.own + self.pieces.len() * size_of::<Piece>()
     }
@@ -352,7 +353,7 @@ impl Pieces {
         self.pieces.iter().map(Piece::bytes)
     }
 
-    /// The first pieces, as many as `slices` has room for, for a vectored write.
+    /// Fills `slices` with the first pieces for a vectored write, and returns the filled part.
     pub(crate) fn slices<'s, 'p>(&'p self, slices: &'s mut [IoSlice<'p>]) -> &'s [IoSlice<'p>] {
         let mut count = 0;
         for (slice, piece) in slices.iter_mut().zip(self.iter()) {
@@ -362,12 +363,12 @@ impl Pieces {
         &slices[..count]
     }
 
-    /// Lets go of the first `written` bytes.
+    /// Removes the first `written` bytes.
     ///
     /// # Panics
-    /// If there are fewer.
+    /// If the sequence is shorter than `written`.
     pub(crate) fn advance(&mut self, mut written: usize) {
-        assert!(written <= self.len, "{written} bytes were written of {}", self.len);
+        assert!(written <= self.len, "cannot advance by {written} bytes: only {} remain", self.len);
         self.len -= written;
         while let Some(first) = self.pieces.front_mut() {
             if written < first.range.len() {
@@ -379,7 +380,7 @@ impl Pieces {
         }
     }
 
-    /// A copy in one run.
+    /// Copies all pieces into one vector.
     pub(crate) fn to_vec(&self) -> Vec<u8> {
         self.iter().collect::<Vec<_>>().concat()
     }
@@ -393,7 +394,7 @@ impl From<Vec<u8>> for Pieces {
     }
 }
 
-/// The same bytes, wherever they lie.
+/// Compares the bytes, regardless of how they are split into pieces.
 impl PartialEq for Pieces {
     fn eq(&self, other: &Self) -> bool {
         self.len == other.len && self.iter().flatten().eq(other.iter().flatten())
@@ -408,18 +409,18 @@ impl fmt::Debug for Piece {
 
 // ── Types ──
 
-/// A type that a message's field can have. Structs are one too: see `messages::table`.
+/// A type that can be a field of a message. The structs defined with `messages!` also implement it.
 pub(crate) trait Field<'a>: Default {
-    /// The fewest bytes it takes.
+    /// Minimum encoded size in bytes.
     const LEN_MIN: usize = 1;
 
     fn read_field(reader: &mut Reader<'a>, version: i16) -> Result<Self, WireError>;
     fn write_field(&self, writer: &mut Writer, version: i16);
 
-    /// Says for how long the client has to be quiet, in ms, where that is said.
+    /// Sets the throttle time in milliseconds. Does nothing if the type has no such field.
     fn throttle(&mut self, _ms: i32) {}
 
-    /// Where null is allowed. A struct has a byte before it for that; texts, bytes and arrays have their length.
+    /// Reads a nullable value. A struct has a leading byte that marks null; strings, bytes and arrays use their length.
     fn read_nullable(reader: &mut Reader<'a>, version: i16) -> Result<Option<Self>, WireError> {
         let [mark] = reader.array()?;
         if mark.cast_signed() < 0 { Ok(None) } else { Self::read_field(reader, version).map(Some) }
@@ -432,13 +433,13 @@ pub(crate) trait Field<'a>: Default {
         }
     }
 
-    /// What Kafka's schemas take for granted: what can be null is empty, unless the table says `= None`.
+    /// Returns the schema default. As in Kafka, a nullable field defaults to empty unless its definition says `= None`.
     fn initial() -> Self {
         Self::default()
     }
 }
 
-/// What stands for null in versions that have no null.
+/// Returns the empty value that replaces null in versions where the field is not nullable.
 pub(crate) fn empty<'a, T: Field<'a>>(_null: &Option<T>) -> Option<T> {
     Option::initial()
 }
@@ -542,7 +543,8 @@ impl<'a> Field<'a> for &'a [u8] {
     }
 }
 
-/// Kafka's schema lets records be null in responses, and clients fail on it. They are empty here, and null is read so.
+/// Kafka's schema allows null records in responses, but clients fail on them. Null is never written, and is read as
+/// empty.
 impl Field<'_> for Records {
     fn read_field(reader: &mut Reader<'_>, version: i16) -> Result<Self, WireError> {
         Ok(<&[u8]>::read_nullable(reader, version)?.unwrap_or_default().to_vec().into())
@@ -604,7 +606,7 @@ impl<'a, T: Field<'a>> Field<'a> for Option<T> {
 mod tests {
     use super::*;
 
-    /// A fetch copies nothing: what goes to the socket is where the log has it.
+    /// A fetch response points directly at the log's bytes.
     #[test]
     fn records_are_spliced_and_not_copied() {
         let segment: Lender = Arc::new(b"--one----two--".to_vec());
@@ -625,7 +627,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_goes_out_in_as_many_writes_as_the_socket_likes() {
+    fn frame_survives_partial_writes() {
         let mut frame = Pieces::from(b"abc".to_vec());
         frame.push(Arc::new(b"defg"));
         frame.push(Arc::new(b"h"));
@@ -641,9 +643,9 @@ mod tests {
         assert_eq!(frame.iter().count(), 0);
     }
 
-    /// Only where the length has 16 bits, and never inside of a character.
+    /// Truncation applies only to 16-bit lengths, and respects character boundaries.
     #[test]
-    fn a_text_that_is_too_long_is_cut() {
+    fn overlong_string_is_truncated() {
         let text: Cow<'_, str> = format!("a{}", "é".repeat(20_000)).into();
         let mut writer = Writer::new();
         text.write_field(&mut writer, 0);

@@ -1,11 +1,11 @@
-//! Who may do what.
+//! Kafka messages for ACL administration.
 
 use std::borrow::Cow;
 
 use super::super::wire;
 
 messages! {
-    /// Which rules match a filter.
+    /// A DescribeAcls request, which lists the ACLs that match a filter.
     struct DescribeAclsRequest: 29, 1..=3, flexible 2 {
         resource_type_filter: i8,
         resource_name_filter: Option<Cow<'a, str>>,
@@ -16,7 +16,7 @@ messages! {
         permission_type: i8,
     }
 
-    /// The rules.
+    /// The response to a [`DescribeAclsRequest`].
     struct DescribeAclsResponse: 29, 1..=3, flexible 2 {
         throttle_time_ms: i32,
         error_code: i16,
@@ -24,7 +24,7 @@ messages! {
         resources: Vec<DescribeAclsResource<'a>>,
     }
 
-    /// What they are about.
+    /// A resource pattern and its ACLs in [`DescribeAclsResponse`].
     struct DescribeAclsResource {
         resource_type: i8,
         resource_name: Cow<'a, str>,
@@ -32,7 +32,7 @@ messages! {
         acls: Vec<AclDescription<'a>>,
     }
 
-    /// One rule.
+    /// An ACL in [`DescribeAclsResponse`].
     struct AclDescription {
         principal: Cow<'a, str>,
         host: Cow<'a, str>,
@@ -40,12 +40,12 @@ messages! {
         permission_type: i8,
     }
 
-    /// New rules.
+    /// A CreateAcls request, which adds ACLs.
     struct CreateAclsRequest: 30, 1..=3, flexible 2 {
         creations: Vec<AclCreation<'a>>,
     }
 
-    /// One rule.
+    /// An ACL in [`CreateAclsRequest`].
     struct AclCreation {
         resource_type: i8,
         resource_name: Cow<'a, str>,
@@ -56,24 +56,24 @@ messages! {
         permission_type: i8,
     }
 
-    /// What became of them, in their order.
+    /// The response to a [`CreateAclsRequest`]. The results are in request order.
     struct CreateAclsResponse: 30, 1..=3, flexible 2 {
         throttle_time_ms: i32,
         results: Vec<AclCreationResult<'a>>,
     }
 
-    /// One rule.
+    /// An ACL in [`CreateAclsResponse`].
     struct AclCreationResult {
         error_code: i16,
         error_message: Option<Cow<'a, str>>,
     }
 
-    /// Rules that shall go.
+    /// A DeleteAcls request, which deletes the ACLs that match filters.
     struct DeleteAclsRequest: 31, 1..=3, flexible 2 {
         filters: Vec<DeleteAclsFilter<'a>>,
     }
 
-    /// All that match this.
+    /// An ACL filter in [`DeleteAclsRequest`].
     struct DeleteAclsFilter {
         resource_type_filter: i8,
         resource_name_filter: Option<Cow<'a, str>>,
@@ -84,20 +84,20 @@ messages! {
         permission_type: i8,
     }
 
-    /// What went.
+    /// The response to a [`DeleteAclsRequest`].
     struct DeleteAclsResponse: 31, 1..=3, flexible 2 {
         throttle_time_ms: i32,
         filter_results: Vec<DeleteAclsFilterResult<'a>>,
     }
 
-    /// One filter.
+    /// The entry for one filter in [`DeleteAclsResponse`].
     struct DeleteAclsFilterResult {
         error_code: i16,
         error_message: Option<Cow<'a, str>>,
         matching_acls: Vec<DeleteAclsMatchingAcl<'a>>,
     }
 
-    /// One rule.
+    /// An ACL in [`DeleteAclsResponse`].
     struct DeleteAclsMatchingAcl {
         error_code: i16,
         error_message: Option<Cow<'a, str>>,

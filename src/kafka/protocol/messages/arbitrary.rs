@@ -1,10 +1,10 @@
-//! Messages made up for tests and fuzz targets, each as its version has it.
+//! Generates sample messages for tests and fuzz targets, with the fields that each version has.
 
 use std::borrow::Cow;
 
 use super::super::wire::Records;
 
-/// Gives all requests and responses to a macro, each as `module::Name`.
+/// Invokes a macro with all request and response types, each as `module::Name`.
 macro_rules! every_message {
     ($then:ident) => {
         $then! {
@@ -65,17 +65,17 @@ macro_rules! every_message {
     };
 }
 
-/// What values are made of: any bytes, and zeros behind them.
+/// The input bytes from which sample values are generated. Reads past the end yield zeros.
 pub(crate) struct Entropy<'a> {
     rest: &'a [u8],
     known: Option<&'a Known>,
 }
 
-/// What a client may know of the broker it speaks to. A message made of it asks for things that are there.
+/// Values that a client knows about a broker. Messages built from them refer to things that exist.
 #[derive(Default)]
 pub(crate) struct Known {
     pub(crate) words: Vec<String>,
-    /// Batches, and what members of a group say to each other.
+    /// Byte strings: record batches and consumer protocol payloads.
     pub(crate) bytes: Vec<Vec<u8>>,
     pub(crate) numbers: Vec<i64>,
     pub(crate) ids: Vec<[u8; 16]>,
@@ -87,7 +87,8 @@ impl<'a> Entropy<'a> {
         Self { rest: bytes, known: None }
     }
 
-    /// Each value takes one byte: it picks one that is known, or is a small number.
+    /// Creates a source in which each value consumes one byte, which selects a known value or is used as a small
+    /// number.
     #[cfg(fuzzing)]
     pub(crate) fn knowing(bytes: &'a [u8], known: &'a Known) -> Self {
         Self { rest: bytes, known: Some(known) }
@@ -99,7 +100,7 @@ impl<'a> Entropy<'a> {
         *first
     }
 
-    /// A run of bytes: mostly a short one, at times one whose length takes two bytes as a varint.
+    /// Returns a byte string that is usually short, and sometimes long enough to need a two-byte varint length.
     fn run(&mut self) -> &'a [u8] {
         if let Some(known) = self.known {
             return pick(&known.bytes, self.byte()).map_or(&[], Vec::as_slice);
@@ -118,7 +119,7 @@ fn pick<T>(things: &[T], byte: u8) -> Option<&T> {
     things.get(usize::from(byte) % things.len().max(1))
 }
 
-/// A type of which there are samples.
+/// A type for which sample values can be generated.
 pub(crate) trait Sample<'a>: Sized {
     fn sample(entropy: &mut Entropy<'a>, version: i16) -> Self;
 }

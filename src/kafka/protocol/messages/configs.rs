@@ -1,33 +1,33 @@
-//! Settings of topics and brokers.
+//! Kafka messages for topic and broker configuration.
 
 use std::borrow::Cow;
 
 use super::super::wire;
 
 messages! {
-    /// How things are set.
+    /// A DescribeConfigs request, which reads the settings of resources.
     struct DescribeConfigsRequest: 32, 1..=4, flexible 4 {
         resources: Vec<DescribeConfigsResource<'a>>,
         include_synonyms: bool,
         include_documentation: bool [3..],
     }
 
-    /// One thing: a topic, a broker, a group.
+    /// A resource (topic, broker or group) in [`DescribeConfigsRequest`].
     struct DescribeConfigsResource {
-        /// 2 for topics, 4 for brokers, 32 for groups.
+        /// The resource type: 2 for a topic, 4 for a broker, 32 for a group.
         resource_type: i8,
         resource_name: Cow<'a, str>,
-        /// Null for all.
+        /// The settings to describe, or null for all.
         configuration_keys: Option<Vec<Cow<'a, str>>>,
     }
 
-    /// Their settings.
+    /// The response to a [`DescribeConfigsRequest`].
     struct DescribeConfigsResponse: 32, 1..=4, flexible 4 {
         throttle_time_ms: i32,
         results: Vec<DescribeConfigsResult<'a>>,
     }
 
-    /// One thing.
+    /// The entry for one resource in [`DescribeConfigsResponse`].
     struct DescribeConfigsResult {
         error_code: i16,
         error_message: Option<Cow<'a, str>>,
@@ -36,7 +36,7 @@ messages! {
         configs: Vec<DescribeConfigsResourceResult<'a>>,
     }
 
-    /// One setting.
+    /// The entry for one setting in [`DescribeConfigsResponse`].
     struct DescribeConfigsResourceResult {
         name: Cow<'a, str>,
         value: Option<Cow<'a, str>>,
@@ -48,39 +48,39 @@ messages! {
         documentation: Option<Cow<'a, str>> [3..],
     }
 
-    /// Where else the same setting is made, the strongest first.
+    /// One source of a setting's value, listed in order of precedence in [`DescribeConfigsResponse`].
     struct DescribeConfigsSynonym {
         name: Cow<'a, str>,
         value: Option<Cow<'a, str>>,
         source: i8,
     }
 
-    /// Sets things anew: what is not named goes back to its default.
+    /// An AlterConfigs request, which replaces all settings of resources, resetting omitted ones to their defaults.
     struct AlterConfigsRequest: 33, 0..=2, flexible 2 {
         resources: Vec<AlterConfigsResource<'a>>,
         validate_only: bool,
     }
 
-    /// One thing.
+    /// The entry for one resource in [`AlterConfigsRequest`].
     struct AlterConfigsResource {
         resource_type: i8,
         resource_name: Cow<'a, str>,
         configs: Vec<AlterableConfig<'a>>,
     }
 
-    /// One setting.
+    /// The entry for one setting in [`AlterConfigsRequest`].
     struct AlterableConfig {
         name: Cow<'a, str>,
         value: Option<Cow<'a, str>>,
     }
 
-    /// What became of it.
+    /// The response to an [`AlterConfigsRequest`].
     struct AlterConfigsResponse: 33, 0..=2, flexible 2 {
         throttle_time_ms: i32,
         responses: Vec<AlterConfigsResourceResponse<'a>>,
     }
 
-    /// One thing.
+    /// The entry for one resource in [`AlterConfigsResponse`] and [`IncrementalAlterConfigsResponse`].
     struct AlterConfigsResourceResponse {
         error_code: i16,
         error_message: Option<Cow<'a, str>>,
@@ -88,28 +88,28 @@ messages! {
         resource_name: Cow<'a, str>,
     }
 
-    /// Changes single settings.
+    /// An IncrementalAlterConfigs request, which changes individual settings.
     struct IncrementalAlterConfigsRequest: 44, 0..=1, flexible 1 {
         resources: Vec<IncrementalAlterConfigsResource<'a>>,
         validate_only: bool,
     }
 
-    /// One thing.
+    /// The entry for one resource in [`IncrementalAlterConfigsRequest`].
     struct IncrementalAlterConfigsResource {
         resource_type: i8,
         resource_name: Cow<'a, str>,
         configs: Vec<IncrementalAlterableConfig<'a>>,
     }
 
-    /// One setting and what to do with it.
+    /// An operation on one setting in [`IncrementalAlterConfigsRequest`].
     struct IncrementalAlterableConfig {
         name: Cow<'a, str>,
-        /// 0 sets, 1 resets, 2 appends to a list, 3 takes from it.
+        /// The operation: 0 sets the value, 1 resets it, 2 appends to a list, 3 removes from a list.
         config_operation: i8,
         value: Option<Cow<'a, str>>,
     }
 
-    /// What became of it.
+    /// The response to an [`IncrementalAlterConfigsRequest`].
     struct IncrementalAlterConfigsResponse: 44, 0..=1, flexible 1 {
         throttle_time_ms: i32,
         responses: Vec<AlterConfigsResourceResponse<'a>>,

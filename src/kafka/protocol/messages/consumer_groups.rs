@@ -1,23 +1,23 @@
-//! Groups of the KIP-848 protocol seen from outside.
+//! Kafka messages for describing KIP-848 consumer groups.
 
 use std::borrow::Cow;
 
 use super::super::wire;
 
 messages! {
-    /// How groups are.
+    /// A ConsumerGroupDescribe request, which describes KIP-848 groups.
     struct ConsumerGroupDescribeRequest: 69, 0..=1, flexible 0 {
         group_ids: Vec<Cow<'a, str>>,
         include_authorized_operations: bool,
     }
 
-    /// The groups.
+    /// The response to a [`ConsumerGroupDescribeRequest`].
     struct ConsumerGroupDescribeResponse: 69, 0..=1, flexible 0 {
         throttle_time_ms: i32,
         groups: Vec<DescribedGroup<'a>>,
     }
 
-    /// One group and its members.
+    /// One group and its members in [`ConsumerGroupDescribeResponse`].
     struct DescribedGroup {
         error_code: i16,
         error_message: Option<Cow<'a, str>> = None,
@@ -30,7 +30,7 @@ messages! {
         authorized_operations: i32 = i32::MIN,
     }
 
-    /// One member.
+    /// The entry for one member in [`ConsumerGroupDescribeResponse`].
     struct Member {
         member_id: Cow<'a, str>,
         instance_id: Option<Cow<'a, str>> = None,
@@ -45,12 +45,12 @@ messages! {
         member_type: i8 [1..] = -1,
     }
 
-    /// A share.
+    /// A member's partition assignment in [`ConsumerGroupDescribeResponse`].
     struct Assignment {
         topic_partitions: Vec<TopicPartitions<'a>>,
     }
 
-    /// Partitions of one topic.
+    /// Partitions of one topic in [`ConsumerGroupDescribeResponse`].
     struct TopicPartitions {
         topic_id: [u8; 16],
         topic_name: Cow<'a, str>,

@@ -1,12 +1,12 @@
-//! What consumers say to each other through JoinGroup and SyncGroup. To a broker it is bytes. It begins with
-//! its version, an `i16`, and is never flexible.
+//! The subscription and assignment payloads that consumers exchange through JoinGroup and SyncGroup. Those APIs carry
+//! them as opaque bytes. Each payload starts with an `i16` version and never uses the flexible encoding.
 
 use std::borrow::Cow;
 
 use super::super::wire;
 
 messages! {
-    /// What a member wants: the metadata in its JoinGroup.
+    /// A consumer's subscription, sent as the metadata of a JoinGroup request.
     struct ConsumerProtocolSubscription {
         topics: Vec<Cow<'a, str>>,
         user_data: Option<Cow<'a, [u8]>> = None,
@@ -15,13 +15,13 @@ messages! {
         rack_id: Option<Cow<'a, str>> [3..] = None,
     }
 
-    /// Partitions of one topic.
+    /// Partitions of one topic in [`ConsumerProtocolAssignment`] and [`ConsumerProtocolSubscription`].
     struct TopicPartition {
         topic: Cow<'a, str>,
         partitions: Vec<i32>,
     }
 
-    /// What a member gets: the assignment in SyncGroup.
+    /// A consumer's assignment, sent in SyncGroup.
     struct ConsumerProtocolAssignment {
         assigned_partitions: Vec<TopicPartition<'a>>,
         user_data: Option<Cow<'a, [u8]>> = None,

@@ -1,20 +1,20 @@
-//! Record batches to a client.
+//! Kafka messages for the Fetch API.
 
 use std::borrow::Cow;
 
 use super::super::wire::{self, Records};
 
 messages! {
-    /// Record batches from given offsets on, or a wait for some.
+    /// A Fetch request, which reads record batches from given offsets, or waits for some.
     struct FetchRequest: 1, 4..=18, flexible 12 {
-        /// -1 for consumers. Brokers have their ids here, and nobody else may.
+        /// The follower's broker ID, or -1 for a consumer. Only brokers may send an ID.
         replica_id: i32 [0..=14] = -1,
         max_wait_ms: i32,
         min_bytes: i32,
         max_bytes: i32 = i32::MAX,
-        /// 1 for committed transactions only.
+        /// The isolation level: 0 for `read_uncommitted`, 1 for `read_committed`.
         isolation_level: i8,
-        /// 0 without a session.
+        /// The fetch session ID, or 0 for no session.
         session_id: i32 [7..],
         session_epoch: i32 [7..] = -1,
         topics: Vec<FetchTopic<'a>>,
@@ -25,27 +25,27 @@ messages! {
         1 => replica_state: ReplicaState<'a> [15..],
     }
 
-    /// Who asks, if it is a broker.
+    /// The identity of a fetching follower broker in [`FetchRequest`].
     struct ReplicaState {
         replica_id: i32 = -1,
         replica_epoch: i64 = -1,
     }
 
-    /// The partitions wanted of one topic.
+    /// The partitions to fetch from one topic in [`FetchRequest`].
     struct FetchTopic {
         topic: Cow<'a, str> [0..=12],
         topic_id: [u8; 16] [13..],
         partitions: Vec<FetchPartition<'a>>,
     }
 
-    /// Partitions that leave the fetch session.
+    /// Partitions to remove from the fetch session in [`FetchRequest`].
     struct ForgottenTopic {
         topic: Cow<'a, str> [7..=12],
         topic_id: [u8; 16] [13..],
         partitions: Vec<i32>,
     }
 
-    /// A partition and the offset to read from.
+    /// A partition and the offset to read from in [`FetchRequest`].
     struct FetchPartition {
         partition: i32,
         current_leader_epoch: i32 [9..] = -1,
@@ -58,7 +58,7 @@ messages! {
         1 => high_watermark: i64 [18..] = i64::MAX,
     }
 
-    /// What there was.
+    /// The response to a [`FetchRequest`].
     struct FetchResponse: 1, 4..=18, flexible 12 {
         throttle_time_ms: i32,
         error_code: i16 [7..],
@@ -68,14 +68,14 @@ messages! {
         0 => node_endpoints: Vec<NodeEndpoint<'a>> [16..],
     }
 
-    /// One topic.
+    /// The entry for one topic in [`FetchResponse`].
     struct FetchableTopicResponse {
         topic: Cow<'a, str> [0..=12],
         topic_id: [u8; 16] [13..],
         partitions: Vec<PartitionData<'a>>,
     }
 
-    /// The address of a broker that was named.
+    /// The address of a new partition leader in [`FetchResponse`].
     struct NodeEndpoint {
         node_id: i32,
         host: Cow<'a, str>,
@@ -83,17 +83,17 @@ messages! {
         rack: Option<Cow<'a, str>> = None,
     }
 
-    /// Batches of one partition, the first of which may begin before the offset that was asked for.
+    /// One partition's batches, the first of which may start before the fetch offset, in [`FetchResponse`].
     struct PartitionData {
         partition_index: i32,
         error_code: i16,
         high_watermark: i64,
-        /// Where the first open transaction begins.
+        /// The first offset of the earliest open transaction, or the high watermark if there is none.
         last_stable_offset: i64 = -1,
         log_start_offset: i64 [5..] = -1,
         aborted_transactions: Option<Vec<AbortedTransaction<'a>>>,
         preferred_read_replica: i32 [11..] = -1,
-        /// Empty, never null: clients fail on null.
+        /// The record batches. Empty rather than null if there are none, because clients fail on null.
         records: Records,
     } tagged {
         0 => diverging_epoch: EpochEndOffset<'a> [12..],
@@ -101,25 +101,25 @@ messages! {
         2 => snapshot_id: SnapshotId<'a> [12..],
     }
 
-    /// Where a leader epoch ended.
+    /// A leader epoch and its end offset in [`FetchResponse`].
     struct EpochEndOffset {
         epoch: i32 = -1,
         end_offset: i64 = -1,
     }
 
-    /// Who leads the partition now.
+    /// A partition's current leader and leader epoch in [`FetchResponse`].
     struct LeaderIdAndEpoch {
         leader_id: i32 = -1,
         leader_epoch: i32 = -1,
     }
 
-    /// Only between controllers.
+    /// The ID of a KRaft snapshot, used only between Kafka controllers, in [`FetchResponse`].
     struct SnapshotId {
         end_offset: i64 = -1,
         epoch: i32 = -1,
     }
 
-    /// A transaction whose records a reader of committed ones must pass over.
+    /// An aborted transaction, whose records a `read_committed` consumer must skip, in [`FetchResponse`].
     struct AbortedTransaction {
         producer_id: i64,
         first_offset: i64,

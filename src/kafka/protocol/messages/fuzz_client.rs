@@ -1,4 +1,4 @@
-//! A client for the fuzz target `request`: asks with what it knows, and learns from the answers.
+//! A client for the `request` fuzz target. It builds requests from known values, and learns new values from responses.
 
 use std::borrow::Cow;
 
@@ -14,10 +14,10 @@ use crate::common::types::Timestamp;
 
 macro_rules! of_every_message {
     ($($module:ident::$request:ident $answers:ident::$response:ident)*) => {
-        /// The body of a request made of `bytes` and what is known, behind the tags of its header.
+        /// Builds a request body from `bytes` and the known values, preceded by the header's tagged fields.
         ///
         /// # Panics
-        /// If there is no such API.
+        /// If the API key is unknown.
         pub(crate) fn body(key: i16, version: i16, bytes: &[u8], known: &Known) -> Vec<u8> {
             let mut writer = Writer::new();
             match key {
@@ -33,14 +33,14 @@ macro_rules! of_every_message {
             writer.finish().to_vec()
         }
 
-        /// Reads an answer as a client would, to its last byte.
+        /// Decodes a response as a client would, and checks that no bytes remain.
         ///
         /// # Panics
-        /// If that cannot be done.
+        /// If the response is malformed.
         fn read_whole(key: i16, version: i16, mut reader: Reader<'_>) {
             match key {
                 $(super::$answers::$response::KEY => {
-                    read_response::<super::$answers::$response<'_>>(&mut reader, version).expect("an answer is one");
+                    read_response::<super::$answers::$response<'_>>(&mut reader, version).expect("valid response");
                 })*
                 _ => panic!("API {key} has no messages"),
             }
@@ -50,10 +50,10 @@ macro_rules! of_every_message {
 }
 every_message!(of_every_message);
 
-/// Reads an answer, and notes what a client would keep of it.
+/// Decodes a response, and adds the values that a client would remember to `known`.
 ///
 /// # Panics
-/// If a client could not read it.
+/// If the response is malformed.
 pub(crate) fn learn(key: i16, version: i16, answer: &Pieces, known: &mut Known) {
     let bytes = answer.to_vec();
     let (length, frame) = bytes.split_first_chunk().expect("a length");
@@ -82,7 +82,7 @@ pub(crate) fn learn(key: i16, version: i16, answer: &Pieces, known: &mut Known) 
     }
 }
 
-/// Two records as a producer sends them.
+/// Encodes a batch of two records, as a producer would.
 pub(crate) fn batch(producer: ProducerStamp, in_transaction: bool) -> Vec<u8> {
     let mut batch = BatchBuilder::new();
     batch.stamp(producer);

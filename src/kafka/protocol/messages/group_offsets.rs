@@ -1,11 +1,11 @@
-//! What groups have committed.
+//! Kafka messages for the committed offsets of groups.
 
 use std::borrow::Cow;
 
 use super::super::wire;
 
 messages! {
-    /// How far a group has come.
+    /// An OffsetCommit request, which commits a group's offsets.
     struct OffsetCommitRequest: 8, 2..=10, flexible 8 {
         group_id: Cow<'a, str>,
         generation_id_or_member_epoch: i32 = -1,
@@ -15,14 +15,14 @@ messages! {
         topics: Vec<OffsetCommitRequestTopic<'a>>,
     }
 
-    /// One topic.
+    /// The entry for one topic in [`OffsetCommitRequest`].
     struct OffsetCommitRequestTopic {
         name: Cow<'a, str> [0..=9],
         topic_id: [u8; 16] [10..],
         partitions: Vec<OffsetCommitRequestPartition<'a>>,
     }
 
-    /// One partition: the offset to be read next.
+    /// The next offset to consume from one partition in [`OffsetCommitRequest`].
     struct OffsetCommitRequestPartition {
         partition_index: i32,
         committed_offset: i64,
@@ -30,41 +30,42 @@ messages! {
         committed_metadata: Option<Cow<'a, str>>,
     }
 
-    /// What was kept.
+    /// The response to an [`OffsetCommitRequest`].
     struct OffsetCommitResponse: 8, 2..=10, flexible 8 {
         throttle_time_ms: i32 [3..],
         topics: Vec<OffsetCommitResponseTopic<'a>>,
     }
 
-    /// One topic.
+    /// The entry for one topic in [`OffsetCommitResponse`].
     struct OffsetCommitResponseTopic {
         name: Cow<'a, str> [0..=9],
         topic_id: [u8; 16] [10..],
         partitions: Vec<OffsetCommitResponsePartition<'a>>,
     }
 
-    /// One partition.
+    /// The entry for one partition in [`OffsetCommitResponse`].
     struct OffsetCommitResponsePartition {
         partition_index: i32,
         error_code: i16,
     }
 
-    /// How far groups have come: one group, or since version 8 several.
+    /// An OffsetFetch request, which reads the committed offsets of one group, or of several from version 8.
     struct OffsetFetchRequest: 9, 1..=10, flexible 6 {
         group_id: Cow<'a, str> [0..=7],
-        /// Null for all that the group has; so below.
+        /// The topics to fetch, or null for all topics of the group. Null means the same in
+        /// [`OffsetFetchRequestGroup`].
         topics: Option<Vec<OffsetFetchRequestTopic<'a>>> [0..=7, null 2..=7],
         groups: Vec<OffsetFetchRequestGroup<'a>> [8..],
         require_stable: bool [7..],
     }
 
-    /// Partitions of one topic.
+    /// Partitions of one topic in [`OffsetFetchRequest`].
     struct OffsetFetchRequestTopic {
         name: Cow<'a, str>,
         partition_indexes: Vec<i32>,
     }
 
-    /// One group.
+    /// The entry for one group in [`OffsetFetchRequest`].
     struct OffsetFetchRequestGroup {
         group_id: Cow<'a, str>,
         member_id: Option<Cow<'a, str>> [9..] = None,
@@ -72,14 +73,14 @@ messages! {
         topics: Option<Vec<OffsetFetchRequestTopics<'a>>>,
     }
 
-    /// Partitions of one topic.
+    /// Partitions of one topic in [`OffsetFetchRequest`].
     struct OffsetFetchRequestTopics {
         name: Cow<'a, str> [8..=9],
         topic_id: [u8; 16] [10..],
         partition_indexes: Vec<i32>,
     }
 
-    /// What was committed.
+    /// The response to an [`OffsetFetchRequest`].
     struct OffsetFetchResponse: 9, 1..=10, flexible 6 {
         throttle_time_ms: i32 [3..],
         topics: Vec<OffsetFetchResponseTopic<'a>> [0..=7],
@@ -87,20 +88,20 @@ messages! {
         groups: Vec<OffsetFetchResponseGroup<'a>> [8..],
     }
 
-    /// One topic.
+    /// The entry for one topic in [`OffsetFetchResponse`].
     struct OffsetFetchResponseTopic {
         name: Cow<'a, str>,
         partitions: Vec<OffsetFetchResponsePartition<'a>>,
     }
 
-    /// One group.
+    /// The entry for one group in [`OffsetFetchResponse`].
     struct OffsetFetchResponseGroup {
         group_id: Cow<'a, str>,
         topics: Vec<OffsetFetchResponseTopics<'a>>,
         error_code: i16,
     }
 
-    /// One partition; offset -1 without an error if nothing was committed.
+    /// One partition's committed offset, or -1 if there is none, in [`OffsetFetchResponse`].
     struct OffsetFetchResponsePartition {
         partition_index: i32,
         committed_offset: i64,
@@ -109,14 +110,14 @@ messages! {
         error_code: i16,
     }
 
-    /// One topic.
+    /// The entry for one topic in [`OffsetFetchResponse`].
     struct OffsetFetchResponseTopics {
         name: Cow<'a, str> [8..=9],
         topic_id: [u8; 16] [10..],
         partitions: Vec<OffsetFetchResponsePartitions<'a>>,
     }
 
-    /// One partition, as in [`OffsetFetchResponsePartition`].
+    /// One partition's committed offset, or -1 if there is none, in [`OffsetFetchResponse`].
     struct OffsetFetchResponsePartitions {
         partition_index: i32,
         committed_offset: i64,
@@ -125,37 +126,37 @@ messages! {
         error_code: i16,
     }
 
-    /// Offsets that a group shall forget.
+    /// An OffsetDelete request, which deletes committed offsets of a group.
     struct OffsetDeleteRequest: 47, 0..=0 {
         group_id: Cow<'a, str>,
         topics: Vec<OffsetDeleteRequestTopic<'a>>,
     }
 
-    /// One topic.
+    /// The entry for one topic in [`OffsetDeleteRequest`].
     struct OffsetDeleteRequestTopic {
         name: Cow<'a, str>,
         partitions: Vec<OffsetDeleteRequestPartition<'a>>,
     }
 
-    /// One partition.
+    /// The entry for one partition in [`OffsetDeleteRequest`].
     struct OffsetDeleteRequestPartition {
         partition_index: i32,
     }
 
-    /// What became of them.
+    /// The response to an [`OffsetDeleteRequest`].
     struct OffsetDeleteResponse: 47, 0..=0 {
         error_code: i16,
         throttle_time_ms: i32,
         topics: Vec<OffsetDeleteResponseTopic<'a>>,
     }
 
-    /// One topic.
+    /// The entry for one topic in [`OffsetDeleteResponse`].
     struct OffsetDeleteResponseTopic {
         name: Cow<'a, str>,
         partitions: Vec<OffsetDeleteResponsePartition<'a>>,
     }
 
-    /// One partition.
+    /// The entry for one partition in [`OffsetDeleteResponse`].
     struct OffsetDeleteResponsePartition {
         partition_index: i32,
         error_code: i16,

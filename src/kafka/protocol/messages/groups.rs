@@ -1,19 +1,19 @@
-//! Life in a group, by the classic protocol and by that of KIP-848.
+//! Kafka messages for group membership, in the classic and KIP-848 protocols.
 
 use std::borrow::Cow;
 
 use super::super::wire;
 
 messages! {
-    /// Which broker looks after groups or transactions.
+    /// A FindCoordinator request, which finds the coordinator of groups or transactional IDs.
     struct FindCoordinatorRequest: 10, 0..=6, flexible 3 {
         key: Cow<'a, str> [0..=3],
-        /// 0 for groups, 1 for transactions.
+        /// The key type: 0 for a group, 1 for a transactional ID.
         key_type: i8 [1..],
         coordinator_keys: Vec<Cow<'a, str>> [4..],
     }
 
-    /// The brokers.
+    /// The response to a [`FindCoordinatorRequest`].
     struct FindCoordinatorResponse: 10, 0..=6, flexible 3 {
         throttle_time_ms: i32 [1..],
         error_code: i16 [0..=3],
@@ -24,7 +24,7 @@ messages! {
         coordinators: Vec<Coordinator<'a>> [4..],
     }
 
-    /// The broker for one key.
+    /// The coordinator of one group or transactional ID in [`FindCoordinatorResponse`].
     struct Coordinator {
         key: Cow<'a, str>,
         node_id: i32,
@@ -34,27 +34,27 @@ messages! {
         error_message: Option<Cow<'a, str>>,
     }
 
-    /// A member joins, or joins again for a new generation.
+    /// A JoinGroup request, which joins a classic group, or rejoins it for a new generation.
     struct JoinGroupRequest: 11, 0..=9, flexible 6 {
         group_id: Cow<'a, str>,
         session_timeout_ms: i32,
         rebalance_timeout_ms: i32 [1..] = -1,
-        /// Empty at first.
+        /// The member ID, which is empty on the first join.
         member_id: Cow<'a, str>,
-        /// A name that outlives the process: the member is static.
+        /// The `group.instance.id` of a static member, which stays the same across restarts.
         group_instance_id: Option<Cow<'a, str>> [5..] = None,
         protocol_type: Cow<'a, str>,
         protocols: Vec<JoinGroupRequestProtocol<'a>>,
         reason: Option<Cow<'a, str>> [8..] = None,
     }
 
-    /// An assignor that the member knows, and what it wants under that.
+    /// A supported assignment protocol with its subscription metadata in [`JoinGroupRequest`].
     struct JoinGroupRequestProtocol {
         name: Cow<'a, str>,
         metadata: Cow<'a, [u8]>,
     }
 
-    /// The generation. Only its leader sees the members.
+    /// The response to a [`JoinGroupRequest`]. Only the leader receives the member list.
     struct JoinGroupResponse: 11, 0..=9, flexible 6 {
         throttle_time_ms: i32 [2..],
         error_code: i16,
@@ -67,14 +67,14 @@ messages! {
         members: Vec<JoinGroupResponseMember<'a>>,
     }
 
-    /// A member and what it wants.
+    /// A member with its subscription metadata in [`JoinGroupResponse`].
     struct JoinGroupResponseMember {
         member_id: Cow<'a, str>,
         group_instance_id: Option<Cow<'a, str>> [5..] = None,
         metadata: Cow<'a, [u8]>,
     }
 
-    /// Asks for a share; from the leader it brings those of all.
+    /// A SyncGroup request, which gets a member's assignment. The leader's request supplies all assignments.
     struct SyncGroupRequest: 14, 0..=5, flexible 4 {
         group_id: Cow<'a, str>,
         generation_id: i32,
@@ -85,13 +85,13 @@ messages! {
         assignments: Vec<SyncGroupRequestAssignment<'a>>,
     }
 
-    /// One member's share.
+    /// One member's assignment in [`SyncGroupRequest`].
     struct SyncGroupRequestAssignment {
         member_id: Cow<'a, str>,
         assignment: Cow<'a, [u8]>,
     }
 
-    /// The member's own share.
+    /// The response to a [`SyncGroupRequest`].
     struct SyncGroupResponse: 14, 0..=5, flexible 4 {
         throttle_time_ms: i32 [1..],
         error_code: i16,
@@ -100,7 +100,7 @@ messages! {
         assignment: Cow<'a, [u8]>,
     }
 
-    /// A member lives.
+    /// A Heartbeat request, which keeps a classic member's session alive.
     struct HeartbeatRequest: 12, 0..=4, flexible 4 {
         group_id: Cow<'a, str>,
         generation_id: i32,
@@ -108,41 +108,42 @@ messages! {
         group_instance_id: Option<Cow<'a, str>> [3..] = None,
     }
 
-    /// All is well, or it has to join again.
+    /// The response to a [`HeartbeatRequest`]. The error code tells the member whether it must rejoin.
     struct HeartbeatResponse: 12, 0..=4, flexible 4 {
         throttle_time_ms: i32 [1..],
         error_code: i16,
     }
 
-    /// Members leave: one, or since version 3 several.
+    /// A LeaveGroup request, which removes one member from a group, or several from version 3.
     struct LeaveGroupRequest: 13, 0..=5, flexible 4 {
         group_id: Cow<'a, str>,
         member_id: Cow<'a, str> [0..=2],
         members: Vec<MemberIdentity<'a>> [3..],
     }
 
-    /// One that leaves.
+    /// A member to remove in [`LeaveGroupRequest`].
     struct MemberIdentity {
         member_id: Cow<'a, str>,
         group_instance_id: Option<Cow<'a, str>> = None,
         reason: Option<Cow<'a, str>> [5..] = None,
     }
 
-    /// What became of it.
+    /// The response to a [`LeaveGroupRequest`].
     struct LeaveGroupResponse: 13, 0..=5, flexible 4 {
         throttle_time_ms: i32 [1..],
         error_code: i16,
         members: Vec<MemberResponse<'a>> [3..],
     }
 
-    /// One that left.
+    /// The result for one member in [`LeaveGroupResponse`].
     struct MemberResponse {
         member_id: Cow<'a, str>,
         group_instance_id: Option<Cow<'a, str>>,
         error_code: i16,
     }
 
-    /// A member of a KIP-848 group joins, lives or leaves. Null means "as before".
+    /// A ConsumerGroupHeartbeat request, which joins, stays in or leaves a KIP-848 group. A null field means
+    /// "unchanged".
     struct ConsumerGroupHeartbeatRequest: 68, 0..=1, flexible 0 {
         group_id: Cow<'a, str>,
         member_id: Cow<'a, str>,
@@ -157,13 +158,13 @@ messages! {
         topic_partitions: Option<Vec<TopicPartitions<'a>>> = None,
     }
 
-    /// Partitions of one topic.
+    /// Partitions of one topic in [`ConsumerGroupHeartbeatRequest`] and [`ConsumerGroupHeartbeatResponse`].
     struct TopicPartitions {
         topic_id: [u8; 16],
         partitions: Vec<i32>,
     }
 
-    /// What the member shall have now.
+    /// The response to a [`ConsumerGroupHeartbeatRequest`].
     struct ConsumerGroupHeartbeatResponse: 68, 0..=1, flexible 0 {
         throttle_time_ms: i32,
         error_code: i16,
@@ -174,7 +175,7 @@ messages! {
         assignment: Option<Assignment<'a>> = None,
     }
 
-    /// A share.
+    /// A member's partition assignment in [`ConsumerGroupHeartbeatResponse`].
     struct Assignment {
         topic_partitions: Vec<TopicPartitions<'a>>,
     }

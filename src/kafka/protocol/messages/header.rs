@@ -1,30 +1,31 @@
-//! What stands before each message in its frame.
+//! Request and response headers, and the encoding of complete frames.
 
 use std::borrow::Cow;
 
 use super::super::wire::{Field, Message, Pieces, Reader, WireError, Writer};
 
-/// ApiVersions: a client that asks for it knows nothing yet about the broker, not even how long its headers are.
+/// API key of ApiVersions. Its response header is never flexible, because the client does not know the broker's
+/// versions yet.
 const API_VERSIONS: i16 = 18;
 
-/// The part of a request's header that all versions of all requests have.
+/// The header fields that are common to all requests and versions.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct RequestHeader<'a> {
     pub(crate) api_key: i16,
     pub(crate) api_version: i16,
-    /// Comes back in the response's header.
+    /// An ID that the response header echoes.
     pub(crate) correlation_id: i32,
     pub(crate) client_id: Option<Cow<'a, str>>,
 }
 
 impl<'a> RequestHeader<'a> {
-    /// Reads the beginning of a request. The rest is for [`read_request`], once it is known what was asked for.
+    /// Reads the common header fields. [`read_request`] reads the rest once the API is known.
     pub(crate) fn read(reader: &mut Reader<'a>) -> Result<Self, WireError> {
         Ok(Self {
             api_key: reader.i16()?,
             api_version: reader.i16()?,
             correlation_id: reader.i32()?,
-            // Never in the flexible form, not even before flexible messages.
+            // The client ID never uses the flexible encoding, even in flexible requests.
             client_id: Field::read_field(reader, 0)?,
         })
     }
@@ -38,7 +39,7 @@ pub(crate) fn read_request<'a, M: Message<'a>>(reader: &mut Reader<'a>, version:
     M::read(reader, version)
 }
 
-/// A response as it goes to the client: its length, its header, and the body.
+/// Encodes a response frame: the length, the header and the body.
 pub(crate) fn response_frame<'a, M: Message<'a>>(correlation_id: i32, response: &M, version: i16) -> Pieces {
     let mut writer = Writer::new();
     writer.i32(0); // the length
@@ -50,7 +51,7 @@ pub(crate) fn response_frame<'a, M: Message<'a>>(correlation_id: i32, response: 
     writer.finish_frame()
 }
 
-/// A request as a client sends it.
+/// Encodes a request frame: the length, the header and the body.
 pub(crate) fn request_frame<'a, M: Message<'a>>(
     correlation_id: i32,
     client_id: Option<&str>,
@@ -85,9 +86,9 @@ mod tests {
     use super::super::metadata::{MetadataRequest, MetadataResponse};
     use super::*;
 
-    /// The first bytes that librdkafka 2.x sends, behind their length.
+    /// The input is the first request that librdkafka 2.x sends, without its length prefix.
     #[test]
-    fn a_flexible_request_has_a_plain_client_id_and_then_tags() {
+    fn flexible_header_has_plain_client_id_then_tags() {
         let frame = b"\0\x12\0\x03\0\0\0\x01\0\x07rdkafka\0\x0blibrdkafka\x062.0.2\0";
         let mut reader = Reader::new(frame);
         let header = RequestHeader::read(&mut reader).unwrap();
@@ -100,9 +101,9 @@ mod tests {
         assert_eq!(request_frame(1, Some("rdkafka"), &request, 3).to_vec()[4..], frame[..]);
     }
 
-    /// One byte too many here, and librdkafka asks malloc for 34 GB.
+    /// One extra byte in this header makes librdkafka try to allocate 34 GB.
     #[test]
-    fn the_header_of_an_api_versions_response_never_has_tags() {
+    fn api_versions_response_header_has_no_tags() {
         let api_keys = vec![ApiVersion { api_key: 3, min_version: 0, max_version: 13, ..Default::default() }];
         let response = ApiVersionsResponse { api_keys, ..Default::default() };
         let plain = b"\0\0\0\x10\0\0\0\x07\0\0\0\0\0\x01\0\x03\0\0\0\x0d";
@@ -112,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_side_writes_the_other_reads() {
+    fn request_and_response_frames_round_trip() {
         for version in MetadataRequest::VERSIONS {
             let request = MetadataRequest { allow_auto_topic_creation: version < 4, ..Default::default() };
             let frame = request_frame(3, None, &request, version).to_vec();

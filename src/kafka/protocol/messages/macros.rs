@@ -1,6 +1,6 @@
-//! The notation in which messages are written down.
+//! The `messages!` macro, which defines Kafka messages and their encoding.
 
-/// Makes a struct of each table of fields, in the order in which they are on the wire.
+/// Defines a struct and its wire encoding for each field list. Fields are listed in wire order.
 ///
 /// ```text
 /// messages! {
@@ -14,13 +14,13 @@
 ///         0 => seldom: Option<Cow<'a, str>> [12..] = None,    // only written where it is not the default
 ///     }
 ///
-///     /// A part of one has fields only.
+///     /// A nested struct has only fields.
 ///     struct ExamplePart { … }
 /// }
 /// ```
 ///
-/// All structs have the lifetime `'a`, whether they borrow or not, so that nobody has to know which do; a marker keeps
-/// it, which is why a literal always ends with `..Default::default()`. The file must import `wire`.
+/// Every struct has the lifetime `'a`, whether it borrows or not, so that all are used alike. A marker field holds the
+/// lifetime, so a struct literal must end with `..Default::default()`. The calling file must import `wire`.
 macro_rules! messages {
     ($(
         $(#[$about:meta])*

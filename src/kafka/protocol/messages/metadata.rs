@@ -1,26 +1,26 @@
-//! Brokers, topics, partitions and who leads them.
+//! Kafka messages for cluster and topic metadata.
 
 use std::borrow::Cow;
 
 use super::super::wire;
 
 messages! {
-    /// Which brokers and topics there are.
+    /// A Metadata request, which lists brokers, topics and partition leaders.
     struct MetadataRequest: 3, 0..=13, flexible 9 {
-        /// Null for all. Version 0 has no null: there, none means all.
+        /// The topics to describe, or null for all. Version 0 has no null and uses an empty list for all.
         topics: Option<Vec<MetadataRequestTopic<'a>>> [0.., null 1..],
         allow_auto_topic_creation: bool [4..] = true,
         include_cluster_authorized_operations: bool [8..=10],
         include_topic_authorized_operations: bool [8..],
     }
 
-    /// A topic by its name or, since version 10, its id.
+    /// A topic by its name or, since version 10, its id in [`MetadataRequest`].
     struct MetadataRequestTopic {
         topic_id: [u8; 16] [10..],
         name: Option<Cow<'a, str>> [0.., null 10..],
     }
 
-    /// The cluster: who is there, and which partition is whose.
+    /// The response to a [`MetadataRequest`].
     struct MetadataResponse: 3, 0..=13, flexible 9 {
         throttle_time_ms: i32 [3..],
         brokers: Vec<MetadataResponseBroker<'a>>,
@@ -31,7 +31,7 @@ messages! {
         error_code: i16 [13..],
     }
 
-    /// A broker and its address.
+    /// A broker and its address in [`MetadataResponse`].
     struct MetadataResponseBroker {
         node_id: i32,
         host: Cow<'a, str>,
@@ -39,18 +39,18 @@ messages! {
         rack: Option<Cow<'a, str>> [1..] = None,
     }
 
-    /// A topic, or why there is none.
+    /// A topic's metadata or error code in [`MetadataResponse`].
     struct MetadataResponseTopic {
         error_code: i16,
         name: Option<Cow<'a, str>> [0.., null 12..],
         topic_id: [u8; 16] [10..],
         is_internal: bool [1..],
         partitions: Vec<MetadataResponsePartition<'a>>,
-        /// Bits, one for each operation; `i32::MIN` if nobody asked.
+        /// Bit field of the operations that the client may perform, or `i32::MIN` if it was not requested.
         topic_authorized_operations: i32 [8..] = i32::MIN,
     }
 
-    /// A partition and its replicas.
+    /// A partition and its replicas in [`MetadataResponse`].
     struct MetadataResponsePartition {
         error_code: i16,
         partition_index: i32,
@@ -61,14 +61,14 @@ messages! {
         offline_replicas: Vec<i32> [5..],
     }
 
-    /// The cluster without its topics: an admin tool's first question.
+    /// A DescribeCluster request, which lists the brokers, without topics.
     struct DescribeClusterRequest: 60, 0..=2, flexible 0 {
         include_cluster_authorized_operations: bool,
         endpoint_type: i8 [1..] = 1,
         include_fenced_brokers: bool [2..],
     }
 
-    /// Who is there.
+    /// The response to a [`DescribeClusterRequest`].
     struct DescribeClusterResponse: 60, 0..=2, flexible 0 {
         throttle_time_ms: i32,
         error_code: i16,
@@ -80,7 +80,7 @@ messages! {
         cluster_authorized_operations: i32 = i32::MIN,
     }
 
-    /// A broker and its address.
+    /// A broker and its address in [`DescribeClusterResponse`].
     struct DescribeClusterBroker {
         broker_id: i32,
         host: Cow<'a, str>,
@@ -89,44 +89,45 @@ messages! {
         is_fenced: bool [2..],
     }
 
-    /// Has a node leave the cluster for good.
+    /// An UnregisterBroker request, which removes a node from the cluster permanently.
     struct UnregisterBrokerRequest: 64, 0..=0, flexible 0 {
         broker_id: i32,
     }
 
-    /// Whether it does.
+    /// The response to an [`UnregisterBrokerRequest`].
     struct UnregisterBrokerResponse: 64, 0..=0, flexible 0 {
         throttle_time_ms: i32,
         error_code: i16,
         error_message: Option<Cow<'a, str>>,
     }
 
-    /// Partitions of many topics, page by page.
+    /// A DescribeTopicPartitions request, which lists the partitions of topics, with pagination.
     struct DescribeTopicPartitionsRequest: 75, 0..=0, flexible 0 {
         topics: Vec<TopicRequest<'a>>,
         response_partition_limit: i32 = 2000,
         cursor: Option<Cursor<'a>> = None,
     }
 
-    /// A topic by its name.
+    /// A topic by its name in [`DescribeTopicPartitionsRequest`].
     struct TopicRequest {
         name: Cow<'a, str>,
     }
 
-    /// Where the next page begins.
+    /// The topic and partition at which a page starts in [`DescribeTopicPartitionsRequest`] and
+    /// [`DescribeTopicPartitionsResponse`].
     struct Cursor {
         topic_name: Cow<'a, str>,
         partition_index: i32,
     }
 
-    /// One page.
+    /// The response to a [`DescribeTopicPartitionsRequest`].
     struct DescribeTopicPartitionsResponse: 75, 0..=0, flexible 0 {
         throttle_time_ms: i32,
         topics: Vec<DescribeTopicPartitionsResponseTopic<'a>>,
         next_cursor: Option<Cursor<'a>> = None,
     }
 
-    /// A topic, or why there is none.
+    /// A topic's metadata or error code in [`DescribeTopicPartitionsResponse`].
     struct DescribeTopicPartitionsResponseTopic {
         error_code: i16,
         name: Option<Cow<'a, str>>,
@@ -136,7 +137,7 @@ messages! {
         topic_authorized_operations: i32 = i32::MIN,
     }
 
-    /// A partition and its replicas.
+    /// A partition and its replicas in [`DescribeTopicPartitionsResponse`].
     struct DescribeTopicPartitionsResponsePartition {
         error_code: i16,
         partition_index: i32,

@@ -1,9 +1,9 @@
-//! Kafka's messages as tables of fields, with the versions that have them.
+//! Kafka's request and response messages, defined as field lists with version ranges.
 //!
-//! Names, versions and defaults are those of Kafka's own schemas, which are JSON files inside the Java client's jar;
-//! where two nested structs of one file share a name there, one has a longer one here. A field that a version does not
-//! have is left out when written, and is its default when read. No tagged field is ever sent to a client unless a
-//! handler sets it, and none should: older clients fail on them.
+//! Names, versions and defaults follow Kafka's JSON schemas in the Java client's jar. Where two nested structs in one
+//! file would share a name, one has a longer name here. A field that a version lacks is omitted on writing and has its
+//! default after reading. A tagged field is sent only if a handler sets it. Handlers should not, because older clients
+//! fail on them.
 
 #[cfg(any(test, fuzzing))]
 #[macro_use]

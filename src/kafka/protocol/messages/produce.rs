@@ -1,33 +1,33 @@
-//! Record batches from a client.
+//! Kafka messages for the Produce API.
 
 use std::borrow::Cow;
 
 use super::super::wire;
 
 messages! {
-    /// Record batches to be stored.
+    /// A Produce request, which appends record batches.
     struct ProduceRequest: 0, 3..=13, flexible 9 {
         transactional_id: Option<Cow<'a, str>> = None,
-        /// 0: none, and no response either; 1: the leader has it; -1: all replicas have it.
+        /// The required acknowledgements: 0 for no response, 1 for the leader, -1 for all in-sync replicas.
         acks: i16,
         timeout_ms: i32,
         topic_data: Vec<TopicProduceData<'a>>,
     }
 
-    /// The batches for one topic.
+    /// The batches for one topic in [`ProduceRequest`].
     struct TopicProduceData {
         name: Cow<'a, str> [0..=12],
         topic_id: [u8; 16] [13..],
         partition_data: Vec<PartitionProduceData<'a>>,
     }
 
-    /// The batches for one partition.
+    /// The batches for one partition in [`ProduceRequest`].
     struct PartitionProduceData {
         index: i32,
         records: Option<&'a [u8]>,
     }
 
-    /// Where the batches are now.
+    /// The response to a [`ProduceRequest`].
     struct ProduceResponse: 0, 3..=13, flexible 9 {
         responses: Vec<TopicProduceResponse<'a>>,
         throttle_time_ms: i32,
@@ -35,14 +35,14 @@ messages! {
         0 => node_endpoints: Vec<NodeEndpoint<'a>> [10..],
     }
 
-    /// One topic.
+    /// The entry for one topic in [`ProduceResponse`].
     struct TopicProduceResponse {
         name: Cow<'a, str> [0..=12],
         topic_id: [u8; 16] [13..],
         partition_responses: Vec<PartitionProduceResponse<'a>>,
     }
 
-    /// The address of a broker that was named.
+    /// The address of a new partition leader in [`ProduceResponse`].
     struct NodeEndpoint {
         node_id: i32,
         host: Cow<'a, str>,
@@ -50,7 +50,7 @@ messages! {
         rack: Option<Cow<'a, str>> = None,
     }
 
-    /// One partition: the first offset given, or why nothing was stored.
+    /// One partition's base offset or error code in [`ProduceResponse`].
     struct PartitionProduceResponse {
         index: i32,
         error_code: i16,
@@ -63,13 +63,13 @@ messages! {
         0 => current_leader: LeaderIdAndEpoch<'a> [10..],
     }
 
-    /// A record because of which its batch was refused.
+    /// A record that caused its batch to be rejected in [`ProduceResponse`].
     struct BatchIndexAndErrorMessage {
         batch_index: i32,
         batch_index_error_message: Option<Cow<'a, str>> = None,
     }
 
-    /// Who leads the partition now.
+    /// A partition's current leader and leader epoch in [`ProduceResponse`].
     struct LeaderIdAndEpoch {
         leader_id: i32 = -1,
         leader_epoch: i32 = -1,

@@ -1,20 +1,20 @@
-//! Producer ids, and which are at work.
+//! Kafka messages for producer IDs and producer state.
 
 use std::borrow::Cow;
 
 use super::super::wire;
 
 messages! {
-    /// An idempotent or transactional producer begins.
+    /// An InitProducerId request, which gets a producer ID and epoch for an idempotent or transactional producer.
     struct InitProducerIdRequest: 22, 0..=5, flexible 2 {
-        /// Null for a producer that is idempotent only.
+        /// The transactional ID, or null for a producer that is only idempotent.
         transactional_id: Option<Cow<'a, str>>,
         transaction_timeout_ms: i32,
         producer_id: i64 [3..] = -1,
         producer_epoch: i16 [3..] = -1,
     }
 
-    /// Its id and epoch.
+    /// The response to an [`InitProducerIdRequest`].
     struct InitProducerIdResponse: 22, 0..=5, flexible 2 {
         throttle_time_ms: i32,
         error_code: i16,
@@ -22,30 +22,30 @@ messages! {
         producer_epoch: i16,
     }
 
-    /// Which producers write to partitions.
+    /// A DescribeProducers request, which lists the active producers of partitions.
     struct DescribeProducersRequest: 61, 0..=0, flexible 0 {
         topics: Vec<DescribeProducersTopicRequest<'a>>,
     }
 
-    /// The partitions of one topic.
+    /// The partitions of one topic in [`DescribeProducersRequest`].
     struct DescribeProducersTopicRequest {
         name: Cow<'a, str>,
         partition_indexes: Vec<i32>,
     }
 
-    /// The producers that partitions remember.
+    /// The response to a [`DescribeProducersRequest`].
     struct DescribeProducersResponse: 61, 0..=0, flexible 0 {
         throttle_time_ms: i32,
         topics: Vec<TopicResponse<'a>>,
     }
 
-    /// One topic.
+    /// The entry for one topic in [`DescribeProducersResponse`].
     struct TopicResponse {
         name: Cow<'a, str>,
         partitions: Vec<PartitionResponse<'a>>,
     }
 
-    /// One partition.
+    /// The entry for one partition in [`DescribeProducersResponse`].
     struct PartitionResponse {
         partition_index: i32,
         error_code: i16,
@@ -53,7 +53,7 @@ messages! {
         active_producers: Vec<ProducerState<'a>>,
     }
 
-    /// One producer.
+    /// The entry for one producer in [`DescribeProducersResponse`].
     struct ProducerState {
         producer_id: i64,
         producer_epoch: i32,

@@ -1,24 +1,24 @@
-//! How much clients may have.
+//! Kafka messages for client quota administration.
 
 use std::borrow::Cow;
 
 use super::super::wire;
 
 messages! {
-    /// Which quotas fit a filter.
+    /// A DescribeClientQuotas request, which lists the quotas that match a filter.
     struct DescribeClientQuotasRequest: 48, 0..=1, flexible 1 {
         components: Vec<ComponentData<'a>>,
         strict: bool,
     }
 
-    /// What one part of an entity must be.
+    /// A filter on one component of a quota entity in [`DescribeClientQuotasRequest`].
     struct ComponentData {
         entity_type: Cow<'a, str>,
         match_type: i8,
         match_name: Option<Cow<'a, str>>,
     }
 
-    /// The quotas.
+    /// The response to a [`DescribeClientQuotasRequest`].
     struct DescribeClientQuotasResponse: 48, 0..=1, flexible 1 {
         throttle_time_ms: i32,
         error_code: i16,
@@ -26,50 +26,51 @@ messages! {
         entries: Option<Vec<DescribedQuota<'a>>>,
     }
 
-    /// Those of one entity.
+    /// The quota values of one entity in [`DescribeClientQuotasResponse`].
     struct DescribedQuota {
         entity: Vec<EntityData<'a>>,
         values: Vec<ValueData<'a>>,
     }
 
-    /// A part of an entity; without a name it is each that has no quota of its own.
+    /// One component of a quota entity (a null name means the default entity) in [`AlterClientQuotasRequest`] and
+    /// [`AlterClientQuotasResponse`] and [`DescribeClientQuotasResponse`].
     struct EntityData {
         entity_type: Cow<'a, str>,
         entity_name: Option<Cow<'a, str>>,
     }
 
-    /// One limit. The value is the bits of a 64-bit float.
+    /// One quota value, stored as the bits of an `f64`, in [`DescribeClientQuotasResponse`].
     struct ValueData {
         key: Cow<'a, str>,
         value: i64,
     }
 
-    /// New quotas.
+    /// An AlterClientQuotas request, which sets or removes quotas.
     struct AlterClientQuotasRequest: 49, 0..=1, flexible 1 {
         entries: Vec<AlteredQuota<'a>>,
         validate_only: bool,
     }
 
-    /// Those of one entity.
+    /// The quota values of one entity in [`AlterClientQuotasRequest`].
     struct AlteredQuota {
         entity: Vec<EntityData<'a>>,
         ops: Vec<OpData<'a>>,
     }
 
-    /// One limit, or its end. The value is the bits of a 64-bit float.
+    /// A quota value to set or remove, stored as the bits of an `f64`, in [`AlterClientQuotasRequest`].
     struct OpData {
         key: Cow<'a, str>,
         value: i64,
         remove: bool,
     }
 
-    /// What became of them.
+    /// The response to an [`AlterClientQuotasRequest`].
     struct AlterClientQuotasResponse: 49, 0..=1, flexible 1 {
         throttle_time_ms: i32,
         entries: Vec<AlteredQuotaResult<'a>>,
     }
 
-    /// One entity.
+    /// The entry for one entity in [`AlterClientQuotasResponse`].
     struct AlteredQuotaResult {
         error_code: i16,
         error_message: Option<Cow<'a, str>>,

@@ -1,21 +1,21 @@
-//! Passwords, as SCRAM keeps them.
+//! Kafka messages for SCRAM credential administration.
 
 use std::borrow::Cow;
 
 use super::super::wire;
 
 messages! {
-    /// Which users have passwords.
+    /// A DescribeUserScramCredentials request, which lists the SCRAM credentials of users.
     struct DescribeUserScramCredentialsRequest: 50, 0..=0, flexible 0 {
         users: Option<Vec<UserName<'a>>>,
     }
 
-    /// One user.
+    /// The entry for one user in [`DescribeUserScramCredentialsRequest`].
     struct UserName {
         name: Cow<'a, str>,
     }
 
-    /// The users.
+    /// The response to a [`DescribeUserScramCredentialsRequest`].
     struct DescribeUserScramCredentialsResponse: 50, 0..=0, flexible 0 {
         throttle_time_ms: i32,
         error_code: i16,
@@ -23,7 +23,7 @@ messages! {
         results: Vec<DescribeUserScramCredentialsResult<'a>>,
     }
 
-    /// One user.
+    /// The entry for one user in [`DescribeUserScramCredentialsResponse`].
     struct DescribeUserScramCredentialsResult {
         user: Cow<'a, str>,
         error_code: i16,
@@ -31,25 +31,25 @@ messages! {
         credential_infos: Vec<CredentialInfo<'a>>,
     }
 
-    /// A mechanism for which there is a password.
+    /// The mechanism and iteration count of a credential in [`DescribeUserScramCredentialsResponse`].
     struct CredentialInfo {
         mechanism: i8,
         iterations: i32,
     }
 
-    /// Sets and removes passwords.
+    /// An AlterUserScramCredentials request, which sets or deletes SCRAM credentials.
     struct AlterUserScramCredentialsRequest: 51, 0..=0, flexible 0 {
         deletions: Vec<ScramCredentialDeletion<'a>>,
         upsertions: Vec<ScramCredentialUpsertion<'a>>,
     }
 
-    /// A password that shall go.
+    /// A credential to delete in [`AlterUserScramCredentialsRequest`].
     struct ScramCredentialDeletion {
         name: Cow<'a, str>,
         mechanism: i8,
     }
 
-    /// A password, salted and hashed by the client.
+    /// A password, salted and hashed by the client, in [`AlterUserScramCredentialsRequest`].
     struct ScramCredentialUpsertion {
         name: Cow<'a, str>,
         mechanism: i8,
@@ -58,13 +58,13 @@ messages! {
         salted_password: Cow<'a, [u8]>,
     }
 
-    /// What became of it.
+    /// The response to an [`AlterUserScramCredentialsRequest`].
     struct AlterUserScramCredentialsResponse: 51, 0..=0, flexible 0 {
         throttle_time_ms: i32,
         results: Vec<AlterUserScramCredentialsResult<'a>>,
     }
 
-    /// One user.
+    /// The entry for one user in [`AlterUserScramCredentialsResponse`].
     struct AlterUserScramCredentialsResult {
         user: Cow<'a, str>,
         error_code: i16,

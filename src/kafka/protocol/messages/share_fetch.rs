@@ -1,11 +1,11 @@
-//! Records to the members of share groups, and what became of them.
+//! Kafka messages for fetching and acknowledging records in share groups.
 
 use std::borrow::Cow;
 
 use super::super::wire::{self, Records};
 
 messages! {
-    /// Records for a member, and what became of earlier ones.
+    /// A ShareFetch request, which acquires records for a share group member, and acknowledges earlier ones.
     struct ShareFetchRequest: 78, 1..=2, flexible 0 {
         group_id: Option<Cow<'a, str>> = None,
         member_id: Option<Cow<'a, str>>,
@@ -21,34 +21,34 @@ messages! {
         forgotten_topics_data: Vec<ForgottenTopic<'a>>,
     }
 
-    /// The partitions wanted of one topic.
+    /// The partitions to fetch from one topic in [`ShareFetchRequest`].
     struct FetchTopic {
         topic_id: [u8; 16],
         partitions: Vec<FetchPartition<'a>>,
     }
 
-    /// Partitions that leave the fetch session.
+    /// Partitions to remove from the fetch session in [`ShareFetchRequest`].
     struct ForgottenTopic {
         topic_id: [u8; 16],
         partitions: Vec<i32>,
     }
 
-    /// A partition, and what became of records of it.
+    /// A partition to fetch, with acknowledgements for its earlier records, in [`ShareFetchRequest`].
     struct FetchPartition {
         partition_index: i32,
         acknowledgement_batches: Vec<AcknowledgementBatch<'a>>,
     }
 
-    /// What became of a run of records.
+    /// Acknowledgements for a range of offsets in [`ShareAcknowledgeRequest`] and [`ShareFetchRequest`].
     struct AcknowledgementBatch {
         first_offset: i64,
         last_offset: i64,
-        /// 0: there is no such record; 1: done; 2: to be given out again; 3: given up; 4: still at work. One for each
-        /// record, or one for all.
+        /// The acknowledgement types, one per record or one for the whole range: 0 gap, 1 accept, 2 release, 3 reject,
+        /// 4 renew.
         acknowledge_types: Vec<i8>,
     }
 
-    /// What there was.
+    /// The response to a [`ShareFetchRequest`].
     struct ShareFetchResponse: 78, 1..=2, flexible 0 {
         throttle_time_ms: i32,
         error_code: i16,
@@ -58,13 +58,13 @@ messages! {
         node_endpoints: Vec<NodeEndpoint<'a>>,
     }
 
-    /// One topic.
+    /// The entry for one topic in [`ShareFetchResponse`].
     struct ShareFetchableTopicResponse {
         topic_id: [u8; 16],
         partitions: Vec<PartitionData<'a>>,
     }
 
-    /// The address of a broker that was named.
+    /// The address of a new partition leader in [`ShareAcknowledgeResponse`] and [`ShareFetchResponse`].
     struct NodeEndpoint {
         node_id: i32,
         host: Cow<'a, str>,
@@ -72,7 +72,7 @@ messages! {
         rack: Option<Cow<'a, str>> = None,
     }
 
-    /// Batches of one partition, and which of their records are the member's to work on.
+    /// One partition's batches and the offset ranges that the member has acquired in [`ShareFetchResponse`].
     struct PartitionData {
         partition_index: i32,
         error_code: i16,
@@ -80,25 +80,25 @@ messages! {
         acknowledge_error_code: i16,
         acknowledge_error_message: Option<Cow<'a, str>> = None,
         current_leader: LeaderIdAndEpoch<'a>,
-        /// Empty, never null: clients fail on null.
+        /// The record batches. Empty rather than null if there are none, because clients fail on null.
         records: Records,
         acquired_records: Vec<AcquiredRecords<'a>>,
     }
 
-    /// Who leads the partition now.
+    /// A partition's current leader and leader epoch in [`ShareAcknowledgeResponse`] and [`ShareFetchResponse`].
     struct LeaderIdAndEpoch {
         leader_id: i32,
         leader_epoch: i32,
     }
 
-    /// A run of records that are the member's until the lock times out.
+    /// An offset range that the member holds until the acquisition lock times out in [`ShareFetchResponse`].
     struct AcquiredRecords {
         first_offset: i64,
         last_offset: i64,
         delivery_count: i16,
     }
 
-    /// What became of records.
+    /// A ShareAcknowledge request, which acknowledges records that a share group member has acquired.
     struct ShareAcknowledgeRequest: 79, 1..=2, flexible 0 {
         group_id: Option<Cow<'a, str>> = None,
         member_id: Option<Cow<'a, str>>,
@@ -107,19 +107,19 @@ messages! {
         topics: Vec<AcknowledgeTopic<'a>>,
     }
 
-    /// One topic.
+    /// The entry for one topic in [`ShareAcknowledgeRequest`].
     struct AcknowledgeTopic {
         topic_id: [u8; 16],
         partitions: Vec<AcknowledgePartition<'a>>,
     }
 
-    /// One partition.
+    /// The entry for one partition in [`ShareAcknowledgeRequest`].
     struct AcknowledgePartition {
         partition_index: i32,
         acknowledgement_batches: Vec<AcknowledgementBatch<'a>>,
     }
 
-    /// Whether it was noted.
+    /// The response to a [`ShareAcknowledgeRequest`].
     struct ShareAcknowledgeResponse: 79, 1..=2, flexible 0 {
         throttle_time_ms: i32,
         error_code: i16,
@@ -129,13 +129,13 @@ messages! {
         node_endpoints: Vec<NodeEndpoint<'a>>,
     }
 
-    /// One topic.
+    /// The entry for one topic in [`ShareAcknowledgeResponse`].
     struct ShareAcknowledgeTopicResponse {
         topic_id: [u8; 16],
         partitions: Vec<AcknowledgedPartitionData<'a>>,
     }
 
-    /// One partition.
+    /// The entry for one partition in [`ShareAcknowledgeResponse`].
     struct AcknowledgedPartitionData {
         partition_index: i32,
         error_code: i16,

@@ -1,23 +1,23 @@
-//! Share groups seen from outside.
+//! Kafka messages for describing share groups.
 
 use std::borrow::Cow;
 
 use super::super::wire;
 
 messages! {
-    /// How groups are.
+    /// A ShareGroupDescribe request, which describes share groups.
     struct ShareGroupDescribeRequest: 77, 1..=1, flexible 0 {
         group_ids: Vec<Cow<'a, str>>,
         include_authorized_operations: bool,
     }
 
-    /// The groups.
+    /// The response to a [`ShareGroupDescribeRequest`].
     struct ShareGroupDescribeResponse: 77, 1..=1, flexible 0 {
         throttle_time_ms: i32,
         groups: Vec<DescribedGroup<'a>>,
     }
 
-    /// One group and its members.
+    /// One group and its members in [`ShareGroupDescribeResponse`].
     struct DescribedGroup {
         error_code: i16,
         error_message: Option<Cow<'a, str>> = None,
@@ -30,7 +30,7 @@ messages! {
         authorized_operations: i32 = i32::MIN,
     }
 
-    /// One member.
+    /// The entry for one member in [`ShareGroupDescribeResponse`].
     struct Member {
         member_id: Cow<'a, str>,
         rack_id: Option<Cow<'a, str>> = None,
@@ -41,12 +41,12 @@ messages! {
         assignment: Assignment<'a>,
     }
 
-    /// A share.
+    /// A member's partition assignment in [`ShareGroupDescribeResponse`].
     struct Assignment {
         topic_partitions: Vec<TopicPartitions<'a>>,
     }
 
-    /// Partitions of one topic.
+    /// Partitions of one topic in [`ShareGroupDescribeResponse`].
     struct TopicPartitions {
         topic_id: [u8; 16],
         topic_name: Cow<'a, str>,

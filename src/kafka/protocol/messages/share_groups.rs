@@ -1,11 +1,11 @@
-//! Share groups (KIP-932): many consumers of one partition, each record acked by itself.
+//! Kafka messages for share group membership and offsets (KIP-932).
 
 use std::borrow::Cow;
 
 use super::super::wire;
 
 messages! {
-    /// A member of a share group joins, lives or leaves. Null means "as before".
+    /// A ShareGroupHeartbeat request, which joins, stays in or leaves a share group. A null field means "unchanged".
     struct ShareGroupHeartbeatRequest: 76, 1..=1, flexible 0 {
         group_id: Cow<'a, str>,
         member_id: Cow<'a, str>,
@@ -14,7 +14,7 @@ messages! {
         subscribed_topic_names: Option<Vec<Cow<'a, str>>> = None,
     }
 
-    /// What the member shall read now.
+    /// The response to a [`ShareGroupHeartbeatRequest`].
     struct ShareGroupHeartbeatResponse: 76, 1..=1, flexible 0 {
         throttle_time_ms: i32,
         error_code: i16,
@@ -25,41 +25,41 @@ messages! {
         assignment: Option<Assignment<'a>> = None,
     }
 
-    /// A share.
+    /// A member's partition assignment in [`ShareGroupHeartbeatResponse`].
     struct Assignment {
         topic_partitions: Vec<TopicPartitions<'a>>,
     }
 
-    /// Partitions of one topic.
+    /// Partitions of one topic in [`ShareGroupHeartbeatResponse`].
     struct TopicPartitions {
         topic_id: [u8; 16],
         partitions: Vec<i32>,
     }
 
-    /// How far share groups have come.
+    /// A DescribeShareGroupOffsets request, which reads the start offsets of share groups.
     struct DescribeShareGroupOffsetsRequest: 90, 0..=1, flexible 0 {
         groups: Vec<DescribeShareGroupOffsetsRequestGroup<'a>>,
     }
 
-    /// One group.
+    /// The entry for one group in [`DescribeShareGroupOffsetsRequest`].
     struct DescribeShareGroupOffsetsRequestGroup {
         group_id: Cow<'a, str>,
         topics: Option<Vec<DescribeShareGroupOffsetsRequestTopic<'a>>>,
     }
 
-    /// Partitions of one topic.
+    /// Partitions of one topic in [`DescribeShareGroupOffsetsRequest`].
     struct DescribeShareGroupOffsetsRequestTopic {
         topic_name: Cow<'a, str>,
         partitions: Vec<i32>,
     }
 
-    /// Where they are.
+    /// The response to a [`DescribeShareGroupOffsetsRequest`].
     struct DescribeShareGroupOffsetsResponse: 90, 0..=1, flexible 0 {
         throttle_time_ms: i32,
         groups: Vec<DescribeShareGroupOffsetsResponseGroup<'a>>,
     }
 
-    /// One group.
+    /// The entry for one group in [`DescribeShareGroupOffsetsResponse`].
     struct DescribeShareGroupOffsetsResponseGroup {
         group_id: Cow<'a, str>,
         topics: Vec<DescribeShareGroupOffsetsResponseTopic<'a>>,
@@ -67,14 +67,14 @@ messages! {
         error_message: Option<Cow<'a, str>> = None,
     }
 
-    /// One topic.
+    /// The entry for one topic in [`DescribeShareGroupOffsetsResponse`].
     struct DescribeShareGroupOffsetsResponseTopic {
         topic_name: Cow<'a, str>,
         topic_id: [u8; 16],
         partitions: Vec<DescribeShareGroupOffsetsResponsePartition<'a>>,
     }
 
-    /// One partition: everything before the offset is settled.
+    /// One partition's start offset, below which all records are finished, in [`DescribeShareGroupOffsetsResponse`].
     struct DescribeShareGroupOffsetsResponsePartition {
         partition_index: i32,
         start_offset: i64,
@@ -84,25 +84,25 @@ messages! {
         error_message: Option<Cow<'a, str>> = None,
     }
 
-    /// Sets a share group to another place.
+    /// An AlterShareGroupOffsets request, which sets the start offsets of a share group.
     struct AlterShareGroupOffsetsRequest: 91, 0..=0, flexible 0 {
         group_id: Cow<'a, str>,
         topics: Vec<AlterShareGroupOffsetsRequestTopic<'a>>,
     }
 
-    /// One topic.
+    /// The entry for one topic in [`AlterShareGroupOffsetsRequest`].
     struct AlterShareGroupOffsetsRequestTopic {
         topic_name: Cow<'a, str>,
         partitions: Vec<AlterShareGroupOffsetsRequestPartition<'a>>,
     }
 
-    /// One partition.
+    /// The entry for one partition in [`AlterShareGroupOffsetsRequest`].
     struct AlterShareGroupOffsetsRequestPartition {
         partition_index: i32,
         start_offset: i64,
     }
 
-    /// What became of it.
+    /// The response to an [`AlterShareGroupOffsetsRequest`].
     struct AlterShareGroupOffsetsResponse: 91, 0..=0, flexible 0 {
         throttle_time_ms: i32,
         error_code: i16,
@@ -110,32 +110,32 @@ messages! {
         responses: Vec<AlterShareGroupOffsetsResponseTopic<'a>>,
     }
 
-    /// One topic.
+    /// The entry for one topic in [`AlterShareGroupOffsetsResponse`].
     struct AlterShareGroupOffsetsResponseTopic {
         topic_name: Cow<'a, str>,
         topic_id: [u8; 16],
         partitions: Vec<AlterShareGroupOffsetsResponsePartition<'a>>,
     }
 
-    /// One partition.
+    /// The entry for one partition in [`AlterShareGroupOffsetsResponse`].
     struct AlterShareGroupOffsetsResponsePartition {
         partition_index: i32,
         error_code: i16,
         error_message: Option<Cow<'a, str>> = None,
     }
 
-    /// Topics that a share group shall forget.
+    /// A DeleteShareGroupOffsets request, which deletes a share group's offsets for topics.
     struct DeleteShareGroupOffsetsRequest: 92, 0..=0, flexible 0 {
         group_id: Cow<'a, str>,
         topics: Vec<DeleteShareGroupOffsetsRequestTopic<'a>>,
     }
 
-    /// One topic.
+    /// The entry for one topic in [`DeleteShareGroupOffsetsRequest`].
     struct DeleteShareGroupOffsetsRequestTopic {
         topic_name: Cow<'a, str>,
     }
 
-    /// What became of it.
+    /// The response to a [`DeleteShareGroupOffsetsRequest`].
     struct DeleteShareGroupOffsetsResponse: 92, 0..=0, flexible 0 {
         throttle_time_ms: i32,
         error_code: i16,
@@ -143,7 +143,7 @@ messages! {
         responses: Vec<DeleteShareGroupOffsetsResponseTopic<'a>>,
     }
 
-    /// One topic.
+    /// The entry for one topic in [`DeleteShareGroupOffsetsResponse`].
     struct DeleteShareGroupOffsetsResponseTopic {
         topic_name: Cow<'a, str>,
         topic_id: [u8; 16],

@@ -1,6 +1,6 @@
-//! Every message in every version, there and back, and whatever a stranger may send instead.
+//! Round-trip tests of every message in every version, and tests with malformed input.
 //!
-//! In the field a mistake here is a client that reads rubbish, or one that takes the broker down with a few bytes.
+//! They guard against responses that clients misread, and against short requests that crash the broker.
 
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -19,7 +19,7 @@ fn written<'a>(message: &impl Message<'a>, version: i16) -> Vec<u8> {
     writer.finish().to_vec()
 }
 
-/// Reads a message that takes all of the bytes.
+/// Decodes a message and asserts that it consumes all bytes.
 fn read_whole<'a, M: Message<'a>>(bytes: &'a [u8], version: i16) -> Result<M, WireError> {
     let mut reader = Reader::new(bytes);
     let message = M::read(&mut reader, version)?;
@@ -40,7 +40,7 @@ macro_rules! there_and_back {
 }
 every_message!(there_and_back);
 
-/// What a stranger does to a good message.
+/// Random corruption to apply to a valid message.
 #[derive(Clone, Debug)]
 struct Damage {
     cut: Index,
@@ -55,7 +55,7 @@ impl Damage {
                 bytes[at] = *byte;
             }
         }
-        // Half of them keep their length.
+        // About half of the inputs are not truncated.
         bytes.truncate(self.cut.index(2 * bytes.len() + 1));
         bytes
     }
@@ -67,7 +67,7 @@ macro_rules! damaged {
             $(for version in $module::$message::VERSIONS {
                 let sample = $module::$message::sample(&mut Entropy::new(entropy), version);
                 let bytes = damage.on(written(&sample, version));
-                // A message, then: one that can be written and read.
+                // If the bytes still decode, the message must round-trip.
                 if let Ok(message) = $module::$message::read(&mut Reader::new(&bytes), version) {
                     let again = written(&message, version);
                     assert_eq!(read_whole(&again, version), Ok(message), "version {version}");
@@ -91,19 +91,20 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn every_message_in_every_version_is_read_as_it_was_written(entropy in entropy()) {
+    fn every_message_round_trips_in_every_version(entropy in entropy()) {
         there_and_back(&entropy);
     }
 
     #[test]
-    fn any_bytes_are_a_message_or_an_error(entropy in entropy(), damage in damage()) {
+    fn corrupt_bytes_decode_or_fail_without_panic(entropy in entropy(), damage in damage()) {
         damaged(&entropy, &damage);
     }
 }
 
-/// From the protocol guide, by hand: a length of 16 bits before each text, of 32 before each array.
+/// The expected bytes follow Kafka's protocol guide: a 16-bit length before each string, a 32-bit one before each
+/// array.
 #[test]
-fn a_plain_message_is_as_the_protocol_guide_has_it() {
+fn non_flexible_encoding_matches_protocol_guide() {
     let bytes = b"\0\x01g\0\0\x27\x10\0\0\xea\x60\0\0\0\x08consumer\0\0\0\x01\0\x05range\0\0\0\x02\xca\xfe";
     let request: JoinGroupRequest<'_> = read_whole(bytes, 1).unwrap();
     assert_eq!((&*request.group_id, request.session_timeout_ms, request.rebalance_timeout_ms), ("g", 10_000, 60_000));
@@ -113,9 +114,9 @@ fn a_plain_message_is_as_the_protocol_guide_has_it() {
     assert_eq!(written(&request, 1), bytes);
 }
 
-/// Lengths are varints and one more than they say; each struct ends with its tagged fields, here one nobody knows.
+/// Lengths are varints of the length plus one. Each struct ends with its tagged fields, here including an unknown one.
 #[test]
-fn a_flexible_message_may_have_tagged_fields_that_nobody_knows() {
+fn flexible_message_skips_unknown_tagged_fields() {
     let id = *b"0123456789abcdef";
     let bytes = [&b"\x02"[..], &id, b"\x00\x01\x63\x02hi\x01\0\0"].concat();
     let request: MetadataRequest<'_> = read_whole(&bytes, 13).unwrap();
@@ -125,9 +126,9 @@ fn a_flexible_message_may_have_tagged_fields_that_nobody_knows() {
     assert_eq!(written(&request, 13), [&b"\x02"[..], &id, b"\0\0\x01\0\0"].concat());
 }
 
-/// 154 GB were asked of the allocator for such a body, by others.
+/// Another implementation tried to allocate 154 GB for such a body.
 #[test]
-fn a_count_that_the_bytes_cannot_hold_is_refused_at_once() {
+fn array_count_beyond_input_is_rejected_early() {
     let read = |bytes: &'static [u8], version| MetadataRequest::read(&mut Reader::new(bytes), version).unwrap_err();
     assert_eq!(read(b"\x7f\xff\xff\xff\0", 1), WireError::Count { count: 0x7fff_ffff, left: 1 });
     assert_eq!(read(b"\xff\xff\xff\xff\x0f", 9), WireError::Count { count: 0xffff_fffe, left: 0 });
@@ -139,16 +140,16 @@ fn a_count_that_the_bytes_cannot_hold_is_refused_at_once() {
     assert_eq!(read(b"", 14), WireError::Version { version: 14 });
 }
 
-/// Two bytes each on the wire, forty in memory: a frame of 100 MB would take gigabytes.
+/// Each element takes two bytes on the wire and forty in memory, so a 100 MB frame would need gigabytes.
 #[test]
-fn many_small_elements_may_not_take_more_memory_than_any_client_needs() {
+fn many_small_elements_hit_array_memory_limit() {
     let count = 4_000_000_i32;
     let bytes = [&count.to_be_bytes()[..], &vec![0; 2 * count as usize]].concat();
     assert_eq!(MetadataRequest::read(&mut Reader::new(&bytes), 1).unwrap_err(), WireError::Large);
 }
 
 #[test]
-fn null_is_refused_where_a_version_has_none_and_written_empty() {
+fn non_nullable_version_rejects_null_and_writes_empty() {
     let null = b"\xff\xff\xff\xff";
     assert_eq!(MetadataRequest::read(&mut Reader::new(null), 0).unwrap_err(), WireError::Null);
     assert_eq!(MetadataRequest::read(&mut Reader::new(null), 1).unwrap().topics, None);
@@ -160,7 +161,7 @@ fn null_is_refused_where_a_version_has_none_and_written_empty() {
 }
 
 #[test]
-fn what_consumers_say_to_each_other_is_never_flexible() {
+fn consumer_protocol_payloads_are_never_flexible() {
     let owned_partitions = vec![TopicPartition { topic: "t".into(), partitions: vec![2], ..Default::default() }];
     let topics = vec!["t".into()];
     let wanted = ConsumerProtocolSubscription { topics, owned_partitions, ..Default::default() };

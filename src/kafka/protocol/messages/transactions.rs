@@ -1,11 +1,11 @@
-//! Transactions of producers.
+//! Kafka messages for producer transactions.
 
 use std::borrow::Cow;
 
 use super::super::wire;
 
 messages! {
-    /// Partitions that a transaction is about to write to: of one transaction, or since version 4 of several.
+    /// An AddPartitionsToTxn request, which adds partitions to one transaction, or to several from version 4.
     struct AddPartitionsToTxnRequest: 24, 0..=5, flexible 3 {
         transactions: Vec<AddPartitionsToTxnTransaction<'a>> [4..],
         v3_and_below_transactional_id: Cow<'a, str> [0..=3],
@@ -14,7 +14,7 @@ messages! {
         v3_and_below_topics: Vec<AddPartitionsToTxnTopic<'a>> [0..=3],
     }
 
-    /// One transaction.
+    /// The entry for one transaction in [`AddPartitionsToTxnRequest`].
     struct AddPartitionsToTxnTransaction {
         transactional_id: Cow<'a, str>,
         producer_id: i64,
@@ -23,13 +23,13 @@ messages! {
         topics: Vec<AddPartitionsToTxnTopic<'a>>,
     }
 
-    /// Partitions of one topic.
+    /// Partitions of one topic in [`AddPartitionsToTxnRequest`].
     struct AddPartitionsToTxnTopic {
         name: Cow<'a, str>,
         partitions: Vec<i32>,
     }
 
-    /// What became of it.
+    /// The response to an [`AddPartitionsToTxnRequest`].
     struct AddPartitionsToTxnResponse: 24, 0..=5, flexible 3 {
         throttle_time_ms: i32,
         error_code: i16 [4..],
@@ -37,25 +37,25 @@ messages! {
         results_by_topic_v3_and_below: Vec<AddPartitionsToTxnTopicResult<'a>> [0..=3],
     }
 
-    /// One transaction.
+    /// The entry for one transaction in [`AddPartitionsToTxnResponse`].
     struct AddPartitionsToTxnResult {
         transactional_id: Cow<'a, str>,
         topic_results: Vec<AddPartitionsToTxnTopicResult<'a>>,
     }
 
-    /// One topic.
+    /// The entry for one topic in [`AddPartitionsToTxnResponse`].
     struct AddPartitionsToTxnTopicResult {
         name: Cow<'a, str>,
         results_by_partition: Vec<AddPartitionsToTxnPartitionResult<'a>>,
     }
 
-    /// One partition.
+    /// The entry for one partition in [`AddPartitionsToTxnResponse`].
     struct AddPartitionsToTxnPartitionResult {
         partition_index: i32,
         partition_error_code: i16,
     }
 
-    /// A transaction is about to commit the offsets of a group.
+    /// An AddOffsetsToTxn request, which adds a group's offsets to a transaction.
     struct AddOffsetsToTxnRequest: 25, 0..=4, flexible 3 {
         transactional_id: Cow<'a, str>,
         producer_id: i64,
@@ -63,13 +63,13 @@ messages! {
         group_id: Cow<'a, str>,
     }
 
-    /// Whether it may.
+    /// The response to an [`AddOffsetsToTxnRequest`].
     struct AddOffsetsToTxnResponse: 25, 0..=4, flexible 3 {
         throttle_time_ms: i32,
         error_code: i16,
     }
 
-    /// Commits or aborts a transaction.
+    /// An EndTxn request, which commits or aborts a transaction.
     struct EndTxnRequest: 26, 0..=5, flexible 3 {
         transactional_id: Cow<'a, str>,
         producer_id: i64,
@@ -77,7 +77,7 @@ messages! {
         committed: bool,
     }
 
-    /// Whether it has ended. The id and epoch to go on with are new since version 5.
+    /// The response to an [`EndTxnRequest`]. From version 5 it has the producer ID and epoch for the next transaction.
     struct EndTxnResponse: 26, 0..=5, flexible 3 {
         throttle_time_ms: i32,
         error_code: i16,
@@ -85,7 +85,7 @@ messages! {
         producer_epoch: i16 [5..] = -1,
     }
 
-    /// Offsets that are committed if the transaction is.
+    /// A TxnOffsetCommit request, which commits a group's offsets as part of a transaction.
     struct TxnOffsetCommitRequest: 28, 0..=5, flexible 3 {
         transactional_id: Cow<'a, str>,
         group_id: Cow<'a, str>,
@@ -97,13 +97,13 @@ messages! {
         topics: Vec<TxnOffsetCommitRequestTopic<'a>>,
     }
 
-    /// One topic.
+    /// The entry for one topic in [`TxnOffsetCommitRequest`].
     struct TxnOffsetCommitRequestTopic {
         name: Cow<'a, str>,
         partitions: Vec<TxnOffsetCommitRequestPartition<'a>>,
     }
 
-    /// One partition.
+    /// The entry for one partition in [`TxnOffsetCommitRequest`].
     struct TxnOffsetCommitRequestPartition {
         partition_index: i32,
         committed_offset: i64,
@@ -111,36 +111,36 @@ messages! {
         committed_metadata: Option<Cow<'a, str>>,
     }
 
-    /// What became of them.
+    /// The response to a [`TxnOffsetCommitRequest`].
     struct TxnOffsetCommitResponse: 28, 0..=5, flexible 3 {
         throttle_time_ms: i32,
         topics: Vec<TxnOffsetCommitResponseTopic<'a>>,
     }
 
-    /// One topic.
+    /// The entry for one topic in [`TxnOffsetCommitResponse`].
     struct TxnOffsetCommitResponseTopic {
         name: Cow<'a, str>,
         partitions: Vec<TxnOffsetCommitResponsePartition<'a>>,
     }
 
-    /// One partition.
+    /// The entry for one partition in [`TxnOffsetCommitResponse`].
     struct TxnOffsetCommitResponsePartition {
         partition_index: i32,
         error_code: i16,
     }
 
-    /// How transactions are.
+    /// A DescribeTransactions request, which describes transactions by transactional ID.
     struct DescribeTransactionsRequest: 65, 0..=0, flexible 0 {
         transactional_ids: Vec<Cow<'a, str>>,
     }
 
-    /// The transactions.
+    /// The response to a [`DescribeTransactionsRequest`].
     struct DescribeTransactionsResponse: 65, 0..=0, flexible 0 {
         throttle_time_ms: i32,
         transaction_states: Vec<TransactionState<'a>>,
     }
 
-    /// One transaction.
+    /// The entry for one transaction in [`DescribeTransactionsResponse`].
     struct TransactionState {
         error_code: i16,
         transactional_id: Cow<'a, str>,
@@ -152,13 +152,13 @@ messages! {
         topics: Vec<TopicData<'a>>,
     }
 
-    /// The partitions of one topic that are part of it.
+    /// A transaction's partitions of one topic in [`DescribeTransactionsResponse`].
     struct TopicData {
         topic: Cow<'a, str>,
         partitions: Vec<i32>,
     }
 
-    /// Which transactions there are.
+    /// A ListTransactions request, which lists transactions.
     struct ListTransactionsRequest: 66, 0..=2, flexible 0 {
         state_filters: Vec<Cow<'a, str>>,
         producer_id_filters: Vec<i64>,
@@ -166,7 +166,7 @@ messages! {
         transactional_id_pattern: Option<Cow<'a, str>> [2..] = None,
     }
 
-    /// The transactions.
+    /// The response to a [`ListTransactionsRequest`].
     struct ListTransactionsResponse: 66, 0..=2, flexible 0 {
         throttle_time_ms: i32,
         error_code: i16,
@@ -174,7 +174,7 @@ messages! {
         transaction_states: Vec<ListedTransactionState<'a>>,
     }
 
-    /// One transaction.
+    /// The entry for one transaction in [`ListTransactionsResponse`].
     struct ListedTransactionState {
         transactional_id: Cow<'a, str>,
         producer_id: i64,
