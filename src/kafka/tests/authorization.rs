@@ -1,7 +1,6 @@
-//! Each request that the port answers, with all permissions that it needs but one, and with all of them.
+//! Sends each request with all of its required permissions, and then with each one missing.
 //!
-//! What fails in the field: a request nobody thought of does what its client may not, or one that is allowed is refused
-//! for want of a permission that Kafka does not ask for.
+//! The tests guard against a handler that skips a check, or that requires a permission which Kafka does not.
 
 use std::borrow::Cow;
 use std::fmt::Debug;
@@ -29,7 +28,7 @@ use crate::kafka::protocol::messages::{
 
 type Need = (Operation, Resource<'static>);
 
-/// Kafka's codes for a topic, a group, the cluster and a transactional id.
+/// Kafka's authorization error codes for a topic, a group, the cluster and a transactional ID.
 const CODES: [i16; 4] = [29, 30, 31, 53];
 
 fn told<T: Debug>(answer: impl Future<Output = Option<T>>) -> String {
@@ -52,9 +51,9 @@ fn transaction() -> Resource<'static> {
     Resource::transactional_id("loader")
 }
 
-/// A broker with a topic and a group, with which the client may do what it is allowed.
+/// Creates a broker with a topic and a group, and grants the client the `allowed` permissions.
 fn broker(allowed: &[Need]) -> Broker {
-    // Without threads, so that nothing is waited for.
+    // The simulated file system starts no threads, so no request has to wait.
     let builder = Broker::builder().fs(Simulated::new(1)).data_dir("/data").min_free_bytes(0);
     let broker = builder.deny_by_default().open().expect("opens");
     broker.topic("orders").create().expect("new");
@@ -65,14 +64,14 @@ fn broker(allowed: &[Need]) -> Broker {
     broker
 }
 
-/// A request, with what its client must be allowed.
+/// A request and the permissions that it requires.
 struct Case {
     name: &'static str,
     needs: Vec<Need>,
     ask: fn(&Session) -> String,
 }
 
-/// `handler, Request { fields }, version, needs`.
+/// Builds test cases from lines of the form `handler, Request { fields }, version, needs`.
 macro_rules! cases {
     ($($handler:path, $message:ident::$request:ident { $($field:ident: $value:expr),* $(,)? }, $version:literal,
         [$(($operation:ident, $resource:expr)),*];)*) => {
@@ -272,7 +271,7 @@ fn denials(answer: &str) -> Vec<i16> {
 }
 
 #[test]
-fn a_request_needs_each_of_its_permissions_and_no_other() {
+fn each_request_needs_exactly_its_permissions() {
     for Case { name, needs, ask } in cases() {
         let answer = ask(&Session::for_test(&broker(&needs)));
         assert!(denials(&answer).is_empty(), "{name} with all that it needs: {answer}");
@@ -286,7 +285,7 @@ fn a_request_needs_each_of_its_permissions_and_no_other() {
 }
 
 #[test]
-fn lists_leave_out_what_may_not_be_described() {
+fn lists_omit_resources_without_describe_permission() {
     let broker = broker(&[(Operation::Describe, topic()), (Operation::Describe, group())]);
     broker.topic("salaries").create().expect("new");
     for group in ["billing", "payroll"] {
@@ -317,7 +316,7 @@ fn lists_leave_out_what_may_not_be_described() {
 }
 
 #[test]
-fn of_a_groups_topics_those_are_told_that_may_be_described() {
+fn group_description_omits_unauthorized_topics() {
     for (allowed, is_told) in [(vec![], false), (vec![(Operation::Describe, topic())], true)] {
         let broker = broker(&[vec![(Operation::Describe, group())], allowed].concat());
         let _member = broker.consumer("billing", Start::Earliest).topics(["orders"]).build().expect("ours");
@@ -332,7 +331,7 @@ fn of_a_groups_topics_those_are_told_that_may_be_described() {
 }
 
 #[test]
-fn a_topic_that_is_not_there_is_refused_as_one_that_may_not_be_described() {
+fn denied_topic_does_not_reveal_its_existence() {
     let answer = |broker: &Broker| {
         let asked = metadata::MetadataRequestTopic { name: Some(text("orders")), ..Default::default() };
         let request = metadata::MetadataRequest { topics: Some(vec![asked]), ..Default::default() };
@@ -346,7 +345,7 @@ fn a_topic_that_is_not_there_is_refused_as_one_that_may_not_be_described() {
 }
 
 #[test]
-fn operations_are_told_as_far_as_they_are_allowed() {
+fn authorized_operations_reflect_acls() {
     let broker = broker(&[(Operation::Read, topic()), (Operation::Alter, Resource::CLUSTER)]);
     let request = metadata::MetadataRequest {
         topics: None,
@@ -413,7 +412,7 @@ fn admin_clients_add_find_and_remove_acls() {
         found.resources.into_iter().map(|resource| resource.resource_name.into_owned()).collect::<Vec<_>>()
     };
     assert_eq!(find(None, 1), ["orders", "orders-"]);
-    assert_eq!(find(Some("orders-eu"), 2), ["orders", "orders-"], "those that it fits");
+    assert_eq!(find(Some("orders-eu"), 2), ["orders", "orders-"], "the patterns that match the name");
     assert_eq!(find(Some("orders-eu"), 1), [""; 0], "none has that name");
     assert_eq!(find(Some("orders"), 4), ["orders"]);
     assert_eq!(find(Some("orders"), 3), [""; 0], "it is no literal one");
@@ -435,8 +434,8 @@ fn admin_clients_add_find_and_remove_acls() {
 }
 
 #[test]
-fn nobody_from_outside_makes_the_first_acl_but_a_super_user() {
-    // In the field: whoever comes first locks everybody else out.
+fn only_super_user_creates_first_acl_remotely() {
+    // Otherwise the first client to connect could lock out all others.
     let broker = Broker::in_memory().expect("opens");
     assert_eq!(create(&Session::for_test(&broker), vec![creation("orders", "*")]), [54]);
     assert!(broker.acls().list().expect("ours").is_empty());

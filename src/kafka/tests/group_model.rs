@@ -1,9 +1,8 @@
-//! Random lives of one group with members of all kinds: clients of the classic protocol, eager and cooperative, clients
-//! of KIP-848's, and consumers of this process; each seen by what it believes to be its own.
+//! Randomised test of one group with every type of member: eager and cooperative classic clients, KIP-848 clients, and
+//! in-process consumers. Each member is modelled by the partitions that it believes it owns.
 //!
-//! What fails here in the field: two members work on one partition (P10); a partition that nobody reads; clients that
-//! join round and round; one that was taken out and still commits. A seed that fails is printed, with the shortest way
-//! there.
+//! The test guards against two owners of a partition (P10), an unassigned partition, endless rebalances, and commits by
+//! an evicted member. A failure prints its seed and a minimal sequence of steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,7 +29,7 @@ use crate::kafka::protocol::wire::{Field, Reader, Writer};
 
 type Places = BTreeSet<(String, u32)>;
 
-/// A client of the classic protocol, as far as it goes wrong.
+/// Model of a classic-protocol client.
 struct Classic {
     group: Arc<ClientGroup>,
     name: String,
@@ -38,7 +37,7 @@ struct Classic {
     id: String,
     generation: i32,
     at: At,
-    /// What it works on.
+    /// The partitions that the client is processing.
     owned: Places,
 }
 
@@ -142,7 +141,7 @@ impl Classic {
 
     fn refused(&mut self, refusal: Refusal) {
         if refusal != Refusal::RebalanceInProgress {
-            // What it had is lost.
+            // The client has lost its partitions.
             self.owned.clear();
             self.id.clear();
         }
@@ -154,20 +153,20 @@ impl Classic {
         self.refused(Refusal::UnknownMember);
     }
 
-    /// What it owns by the word of the group: one that was taken out may still think so.
+    /// Returns the partitions that the client validly owns. An evicted client may still believe that it owns some.
     fn owns(&self) -> Places {
         let is_member = self.group.with(|state, _| state.classic.members().any(|(id, _)| id == self.id));
         if is_member { self.owned.clone() } else { Places::new() }
     }
 }
 
-/// A client of KIP-848's protocol.
+/// Model of a KIP-848 client.
 struct Modern {
     group: Arc<ClientGroup>,
     id: String,
     epoch: i32,
     owned: BTreeSet<(TopicId, u32)>,
-    /// What it was told. It goes on with what it has until its next step.
+    /// The assignment received, which the client applies in its next step.
     told: Option<BTreeSet<(TopicId, u32)>>,
 }
 
@@ -208,10 +207,10 @@ impl Modern {
 const SESSION: Duration = Duration::from_secs(10);
 const REBALANCE: Duration = Duration::from_secs(20);
 const SEATS: usize = 3;
-/// Rounds of a second each without a change: whoever has something to hear has heard it.
+/// Number of one-second rounds without a change after which the group counts as stable.
 const QUIET: u32 = 8;
 
-/// Who does something: the seats of each kind.
+/// One step of the test. An index selects a member of that type.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Classic(usize),
@@ -220,7 +219,7 @@ enum Step {
     LeaveClassic(usize),
     LeaveModern(usize),
     LeaveConsumer(usize),
-    /// One that is silent commits, too.
+    /// An offset commit, which is also attempted by clients that have stopped sending heartbeats.
     Commit(usize),
     Pass(u64),
     Grow,
@@ -282,7 +281,8 @@ impl World {
             Step::Modern(seat) => self.moderns[seat].take_step(),
             Step::Consumer(seat) => {
                 let build = || self.broker.consumer("billing", Start::Earliest).topics(["orders", "bills"]).build();
-                let consumer = self.consumers[seat].get_or_insert_with(|| build().expect("a guest has no say"));
+                let consumer = self.consumers[seat]
+                    .get_or_insert_with(|| build().expect("Kafka clients do not exclude consumers"));
                 consumer.poll(Duration::ZERO).expect("a member, or one again");
             }
             Step::LeaveClassic(seat) => self.classics[seat].leave(),
@@ -311,7 +311,7 @@ impl World {
         let caller = Caller { member: &client.id, instance: None, generation: client.generation };
         let committed = client.group.commit(caller, &notes).expect("there is room");
         if client.owns().is_empty() {
-            assert!(committed.is_err(), "{} is no member, and commits", client.name);
+            assert!(committed.is_err(), "{} committed without being a member", client.name);
             *self.counts.entry("refused commits").or_default() += 1;
         } else if let Ok((_, codes)) = committed {
             assert_eq!(codes, [0], "{} owns what it commits for", client.name);
@@ -347,20 +347,20 @@ impl World {
         owners
     }
 
-    /// P10: whatever anybody believes, no partition has two owners.
+    /// Asserts P10: no partition has two owners.
     fn compare(&mut self) {
         for (place, owners) in self.owners() {
             assert!(owners.len() < 2, "{place:?} is read by {owners:?}");
         }
     }
 
-    /// Everybody who is here goes on as clients do, and the group comes to rest with every partition read.
+    /// Runs all members normally until the group is stable and every partition has an owner.
     fn settle(&mut self) {
         let mut quiet = 0;
         for round in 0..200 {
             let before = self.owners();
             for seat in 0..SEATS {
-                // Several steps of a join are taken before the next second.
+                // A join takes several steps within one second.
                 (0..4).for_each(|_| self.take(Step::Classic(seat)));
                 self.take(Step::Modern(seat));
                 self.take(Step::Consumer(seat));
@@ -371,13 +371,16 @@ impl World {
                 let generation = |client: &Classic| client.group.with(|state, _| state.classic.generation());
                 let owners = self.owners();
                 assert_eq!(owners.len() as u32, self.partitions + 1, "{owners:?}");
-                assert!(self.classics.iter().all(|client| matches!(client.at, At::Member)), "somebody still joins");
+                assert!(
+                    self.classics.iter().all(|client| matches!(client.at, At::Member)),
+                    "a client is still joining"
+                );
                 assert!(self.classics.iter().all(|client| client.generation == generation(client)));
                 *self.counts.entry("rounds").or_default() += round + 1 - quiet;
                 return;
             }
         }
-        panic!("it does not come to rest: {:?}", self.owners());
+        panic!("the group does not stabilize: {:?}", self.owners());
     }
 }
 

@@ -1,7 +1,7 @@
-//! Groups as clients see them: requests and responses as bytes, in the versions that clients use.
+//! Tests of the group APIs with encoded requests and responses, in the versions that clients use.
 //!
-//! What fails here in the field: a client that cannot begin since a group is new, offsets that only one side knows, a
-//! consumer that waits for ever for the partitions of a client that has died.
+//! They guard against errors on a new group, offsets that Kafka clients and in-process consumers do not share, and
+//! consumers that wait forever for a dead client's partitions.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -30,7 +30,7 @@ use crate::kafka::protocol::messages::groups::*;
 use crate::kafka::protocol::messages::header::{RequestHeader, read_response, request_frame};
 use crate::kafka::protocol::wire::{Message, Reader};
 
-/// Asks as a client does: bytes there, bytes back.
+/// Encodes a request, dispatches it, and decodes the response.
 async fn ask<Request, Response>(session: &Session, request: Request, version: i16) -> Response
 where
     Request: Message<'static>,
@@ -40,7 +40,7 @@ where
     let mut reader = Reader::new(&frame[4..]);
     let header = RequestHeader::read(&mut reader).expect("a header");
     let answered = answer(session, &header, &mut reader).await.expect("it is served").expect("an answer").to_vec();
-    // A test's answers may live as long as it does.
+    // Leak the buffer, so that the response can borrow from it for the rest of the test.
     let (id, response) = read_response(&mut Reader::new(&answered.leak()[4..]), version).expect("a response");
     assert_eq!(id, 7);
     response
@@ -53,7 +53,7 @@ fn poll<T>(waiting: &mut Pin<Box<impl Future<Output = T>>>) -> Option<T> {
     }
 }
 
-/// The answer to a request that waits for nothing but the disk.
+/// Runs a request that waits only for disk I/O, and returns its response.
 fn run<T>(asking: impl Future<Output = T>) -> T {
     struct Thread(std::thread::Thread);
     impl Wake for Thread {
@@ -68,13 +68,13 @@ fn run<T>(asking: impl Future<Output = T>) -> T {
             return answer;
         }
         std::thread::park_timeout(PATIENCE);
-        assert!(since.elapsed() < PATIENCE, "it waits for somebody");
+        assert!(since.elapsed() < PATIENCE, "the request did not complete");
     }
 }
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Topic `orders` with two partitions and a record in each, and a clock that stands still.
+/// Creates a broker with a manual clock and topic `orders`, which has two partitions with one record each.
 fn broker() -> (Broker, Clock) {
     let clock = Clock::manual(Timestamp(0));
     let broker = Broker::builder().fs(Simulated::memory()).data_dir("/memory").min_free_bytes(0).clock(clock.clone());
@@ -131,7 +131,7 @@ fn committed(session: &Session, request: OffsetCommitRequest<'static>) -> i16 {
     response.topics[0].partitions[0].error_code
 }
 
-/// What an old client hears of a partition: offset, leader epoch, metadata, error.
+/// Fetches a committed offset with an old API version. Returns the offset, leader epoch, metadata and error code.
 fn fetched(session: &Session, group: &'static str, partition: i32) -> (i64, i32, String, i16) {
     let topic =
         OffsetFetchRequestTopic { name: "orders".into(), partition_indexes: vec![partition], ..Default::default() };
@@ -148,8 +148,7 @@ fn consumer(broker: &Broker) -> Consumer {
 }
 
 #[test]
-fn a_group_that_nobody_has_heard_of_has_committed_nothing_and_that_is_no_error() {
-    // Trap 7.
+fn unknown_group_has_no_offsets_and_no_error() {
     let (broker, _) = broker();
     let session = Session::for_test(&broker);
     assert_eq!(fetched(&session, "unheard-of", 0), (-1, -1, String::new(), 0));
@@ -170,12 +169,11 @@ fn a_group_that_nobody_has_heard_of_has_committed_nothing_and_that_is_no_error()
         assert_eq!((response.groups[0].error_code, partition.committed_offset, partition.error_code), (0, -1, 0));
     }
     let topics = broker.topics();
-    assert!(topics.iter().all(|topic| !topic.is_internal()), "made for the asking: {topics:?}");
+    assert!(topics.iter().all(|topic| !topic.is_internal()), "a read created internal topics: {topics:?}");
 }
 
 #[test]
-fn what_was_noted_with_a_commit_comes_back_with_it_for_several_groups_at_once() {
-    // Trap 13.
+fn commit_metadata_round_trips_for_several_groups() {
     let (broker, _) = broker();
     let session = Session::for_test(&broker);
     assert_eq!(committed(&session, commit(None, 1, 1)), 0);
@@ -202,7 +200,7 @@ fn what_was_noted_with_a_commit_comes_back_with_it_for_several_groups_at_once() 
 }
 
 #[test]
-fn a_commit_is_refused_by_partition_for_what_is_wrong_with_it() {
+fn invalid_commit_is_rejected_per_partition() {
     let (broker, _) = broker();
     let session = Session::for_test(&broker);
     assert_eq!(committed(&session, commit(None, 2, 1)), code::UNKNOWN_TOPIC_OR_PARTITION);
@@ -217,8 +215,7 @@ fn a_commit_is_refused_by_partition_for_what_is_wrong_with_it() {
 }
 
 #[test]
-fn a_newcomer_is_named_first_but_not_a_static_one_and_then_waits_for_nobody_but_members() {
-    // Trap 14.
+fn only_dynamic_members_need_member_id_first() {
     let (broker, _) = broker();
     let session = Session::for_test(&broker);
     let named: JoinGroupResponse<'_> = run(ask(&session, joining("", "range"), 4));
@@ -237,18 +234,18 @@ fn a_newcomer_is_named_first_but_not_a_static_one_and_then_waits_for_nobody_but_
     assert_eq!((first.generation_id, second.generation_id, second.error_code), (2, 2, 0));
 
     let old: JoinGroupRequest<'_> = JoinGroupRequest { group_id: "other".into(), ..joining("", "range") };
-    assert_eq!(run(ask::<_, JoinGroupResponse<'_>>(&session, old, 3)).error_code, 0, "before version 4 nobody is");
+    assert_eq!(run(ask::<_, JoinGroupResponse<'_>>(&session, old, 3)).error_code, 0, "no member ID is required");
 }
 
 #[test]
-fn a_client_and_a_consumer_of_this_process_share_partitions_and_offsets() {
+fn client_and_local_consumer_share_partitions_and_offsets() {
     for protocol in ["range", "RoundRobinAssigner", "cooperative-sticky"] {
         let (broker, _) = broker();
         let session = Session::for_test(&broker);
         let client: JoinGroupResponse<'_> = run(ask(&session, joining("", protocol), 3));
         run(ask::<_, SyncGroupResponse<'_>>(&session, syncing(&client), 3));
         assert_eq!(committed(&session, commit(Some(&client), 0, 1)), 0);
-        assert_eq!(committed(&session, commit(None, 0, 1)), code::UNKNOWN_MEMBER_ID, "somebody reads for the group");
+        assert_eq!(committed(&session, commit(None, 0, 1)), code::UNKNOWN_MEMBER_ID, "the group has members");
 
         let mut here = consumer(&broker);
         assert!(here.poll(Duration::ZERO).expect("a member").is_none(), "all is the client's");
@@ -276,7 +273,7 @@ fn a_client_and_a_consumer_of_this_process_share_partitions_and_offsets() {
 }
 
 #[test]
-fn a_client_s_share_waits_for_a_consumer_that_is_about_to_give_something_up() {
+fn assignment_waits_for_local_consumer_to_release() {
     let (broker, clock) = broker();
     let session = Session::for_test(&broker);
     let mut here = consumer(&broker);
@@ -287,7 +284,7 @@ fn a_client_s_share_waits_for_a_consumer_that_is_about_to_give_something_up() {
     (0..2).for_each(|_| _ = here.poll(Duration::ZERO).expect("a member"));
     assert!(run(share).assignment.windows(6).any(|part| part == b"orders"));
 
-    // But not for ever: the client would take the broker for dead.
+    // The wait is bounded, or the client would consider the broker dead.
     let mut busy = broker.consumer("b", Start::Earliest).topics(["orders"]).build().expect("a member");
     busy.poll(Duration::ZERO).expect("a member");
     let other = JoinGroupRequest { group_id: "b".into(), ..joining("", "range") };
@@ -299,7 +296,7 @@ fn a_client_s_share_waits_for_a_consumer_that_is_about_to_give_something_up() {
 }
 
 #[test]
-fn a_consumer_need_not_wait_for_clients_that_are_slow_to_join_anew() {
+fn local_consumer_does_not_wait_for_slow_rejoins() {
     let (broker, _) = broker();
     broker.topic("orders").open().and_then(|orders| orders.alter(|config| config.partitions = 3)).expect("one more");
     let session = Session::for_test(&broker);
@@ -318,11 +315,11 @@ fn a_consumer_need_not_wait_for_clients_that_are_slow_to_join_anew() {
     let leaving = LeaveGroupRequest { group_id: "billing".into(), member_id, ..Default::default() };
     run(ask::<_, LeaveGroupResponse<'_>>(&session, leaving, 1));
     here.poll(Duration::ZERO).expect("a member");
-    assert!(here.positions().len() > had, "{had}, and the second client has not even heard");
+    assert!(here.positions().len() > had, "{had}, and the second client has not seen the rebalance");
 }
 
 #[test]
-fn a_consumer_gets_the_partitions_of_a_client_that_has_died() {
+fn local_consumer_takes_over_from_dead_client() {
     let (broker, clock) = broker();
     let session = Session::for_test(&broker);
     let client: JoinGroupResponse<'_> = run(ask(&session, joining("", "range"), 3));
@@ -330,13 +327,13 @@ fn a_consumer_gets_the_partitions_of_a_client_that_has_died() {
     let mut here = consumer(&broker);
     assert!(here.poll(Duration::ZERO).expect("a member").is_none());
     clock.advance(Duration::from_secs(10));
-    // Nobody asks for anything: the groups are looked after.
+    // No request arrives: the group timer evicts the client.
     assert!(here.poll(PATIENCE).expect("a member").is_some());
     assert_eq!(beat(&session, &client), code::UNKNOWN_MEMBER_ID);
 }
 
 #[test]
-fn who_shares_out_by_itself_has_the_group_for_itself() {
+fn client_side_assignor_reserves_group() {
     let (broker, _) = broker();
     let session = Session::for_test(&broker);
     let connect = |member: &str| JoinGroupRequest { protocol_type: "connect".into(), ..joining(member, "sessioned") };
@@ -366,7 +363,7 @@ fn who_shares_out_by_itself_has_the_group_for_itself() {
 }
 
 #[test]
-fn who_shares_out_is_decided_by_who_joins_and_not_by_who_only_asked() {
+fn pending_member_does_not_determine_assignment_mode() {
     let (broker, _) = broker();
     let session = Session::for_test(&broker);
     let connect = |member: &str| JoinGroupRequest { protocol_type: "connect".into(), ..joining(member, "sessioned") };
@@ -377,7 +374,7 @@ fn who_shares_out_is_decided_by_who_joins_and_not_by_who_only_asked() {
         assert_eq!(named.error_code, code::MEMBER_ID_REQUIRED);
         let joined: JoinGroupResponse<'_> = {
             let mut waiting = Box::pin(ask(&session, joined, 3));
-            assert_eq!(poll(&mut waiting), None, "the other was promised a place");
+            assert_eq!(poll(&mut waiting), None, "the other is a pending member");
             let member_id = named.member_id.clone();
             let leaving = LeaveGroupRequest { group_id: "billing".into(), member_id, ..Default::default() };
             run(ask::<_, LeaveGroupResponse<'_>>(&session, leaving, 1));
@@ -391,7 +388,7 @@ fn who_shares_out_is_decided_by_who_joins_and_not_by_who_only_asked() {
 }
 
 #[test]
-fn where_the_server_leads_only_what_it_knows_is_agreed_on() {
+fn broker_side_assignment_selects_only_known_assignors() {
     let (broker, _) = broker();
     let session = Session::for_test(&broker);
     let two_ways = |member: &str| {
@@ -409,16 +406,16 @@ fn where_the_server_leads_only_what_it_knows_is_agreed_on() {
 }
 
 #[test]
-fn a_client_is_told_that_a_queue_has_the_group_and_does_not_join_for_ever() {
+fn join_fails_when_queue_holds_group() {
     let (broker, _) = broker();
     let session = Session::for_test(&broker);
-    let _queue = session.groups().take("billing").expect("nobody reads for it");
+    let _queue = session.groups().take("billing").expect("the group is empty");
     let refused: JoinGroupResponse<'_> = run(ask(&session, joining("", "range"), 3));
     assert_eq!(refused.error_code, code::INCONSISTENT_GROUP_PROTOCOL);
 }
 
 #[test]
-fn a_client_gets_the_partitions_of_a_consumer_that_hangs() {
+fn client_takes_over_from_stalled_local_consumer() {
     let (broker, clock) = broker();
     let session = Session::for_test(&broker);
     let hangs = broker.consumer("billing", Start::Earliest).topics(["orders"]).poll_timeout(Duration::from_secs(20));
@@ -439,13 +436,13 @@ fn a_client_gets_the_partitions_of_a_consumer_that_hangs() {
 }
 
 #[test]
-fn what_clients_say_of_themselves_has_an_end() {
+fn member_metadata_memory_is_bounded() {
     let (broker, _) = broker();
     let session = Session::for_test(&broker);
     let mut long = joining("", "range");
     long.protocols[0].metadata = [&*long.protocols[0].metadata, &vec![0; 9 << 20]].concat().into();
     let long: JoinGroupResponse<'_> = run(ask(&session, long, 3));
-    // Whether others are let in, once somebody has looked.
+    // Wait until the next tick has updated whether new members are admitted.
     let until = |expected: i16| {
         let since = Instant::now();
         loop {
@@ -464,10 +461,10 @@ fn what_clients_say_of_themselves_has_an_end() {
 }
 
 #[test]
-fn who_has_no_generation_may_commit_while_nobody_reads_whatever_it_is_called() {
+fn commit_without_generation_succeeds_in_empty_group() {
     let (broker, _) = broker();
     let session = Session::for_test(&broker);
-    // One that has left, and has chosen its partitions by itself since.
+    // A former member that now assigns its partitions manually.
     let left = JoinGroupResponse { generation_id: -1, member_id: "left".into(), ..Default::default() };
     assert_eq!(committed(&session, commit(Some(&left), 0, 1)), 0);
     let _here = consumer(&broker);
@@ -475,7 +472,7 @@ fn who_has_no_generation_may_commit_while_nobody_reads_whatever_it_is_called() {
 }
 
 #[test]
-fn groups_are_listed_described_and_forgotten() {
+fn groups_are_listed_described_and_deleted() {
     let (broker, _) = broker();
     let session = Session::for_test(&broker);
     let describe = |group: &'static str, version| {
@@ -527,7 +524,7 @@ fn groups_are_listed_described_and_forgotten() {
 }
 
 #[test]
-fn a_client_of_the_newer_protocol_goes_its_own_way_to_its_share() {
+fn consumer_protocol_member_reconciles_its_assignment() {
     let (broker, clock) = broker();
     let session = Session::for_test(&broker);
     let beat = |member: &str, epoch: i32, owned: Option<Vec<i32>>| -> ConsumerGroupHeartbeatResponse<'static> {
@@ -590,7 +587,7 @@ fn a_client_of_the_newer_protocol_goes_its_own_way_to_its_share() {
 }
 
 #[test]
-fn a_group_of_the_newer_protocol_has_an_end_too() {
+fn consumer_protocol_group_size_is_limited() {
     let (broker, _) = broker();
     let session = Session::for_test(&broker);
     let join = |at: usize| {

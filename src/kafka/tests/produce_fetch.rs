@@ -1,7 +1,6 @@
-//! Records from Kafka's clients and back to them: what other brokers got wrong first, and what strangers may send.
+//! Tests of Produce, Fetch and the offset APIs, including mistakes that other brokers have made and malformed input.
 //!
-//! Handlers are called without a socket. What fails in the field is a client that stops for good, reads a record twice,
-//! or never sees one again.
+//! Handlers are called without a socket. The tests guard against stuck clients, duplicate records and lost records.
 
 use std::borrow::Cow;
 use std::future::{Future, pending};
@@ -59,7 +58,7 @@ pub(crate) fn broker() -> Broker {
     broker
 }
 
-/// A batch of these values, the first of which has the timestamp 1000, the next 1001.
+/// Encodes a batch of these values, with timestamps counting up from 1000.
 pub(crate) fn batch_by(producer: ProducerStamp, values: &[&str]) -> Vec<u8> {
     let mut batch = BatchBuilder::new();
     batch.stamp(producer);
@@ -84,7 +83,7 @@ pub(crate) fn produce_to<'a>(topic: &'a str, batches: &[(i32, &'a [u8])]) -> Pro
     ProduceRequest { acks: -1, topic_data, ..Default::default() }
 }
 
-/// Asks for an id as a producer does that is not transactional.
+/// Builds the InitProducerId request of a non-transactional producer.
 fn idempotent() -> InitProducerIdRequest<'static> {
     InitProducerIdRequest { transactional_id: None, ..Default::default() }
 }
@@ -95,7 +94,7 @@ fn send(session: &Session, topic: &str, records: &[u8]) -> PartitionProduceRespo
     response.responses[0].partition_responses[0].clone()
 }
 
-/// What came of a batch: its first offset, or the code.
+/// Sends a batch, and returns its base offset or the error code.
 fn sent(session: &Session, topic: &str, records: &[u8]) -> Result<i64, i16> {
     let answer = send(session, topic, records);
     if answer.error_code == 0 { Ok(answer.base_offset) } else { Err(answer.error_code) }
@@ -125,7 +124,7 @@ fn fetched_from(session: &Session, offset: i64) -> PartitionData<'static> {
 // ── Produce ──
 
 #[test]
-fn a_batch_comes_back_byte_for_byte_compressed_or_not() {
+fn fetched_batch_matches_produced_bytes() {
     let broker = broker();
     let session = Session::for_test(&broker);
     let plain = batch(&["a", "b", "c"]);
@@ -138,12 +137,12 @@ fn a_batch_comes_back_byte_for_byte_compressed_or_not() {
     }
     let answer = fetched_from(&session, 0);
     assert_eq!(answer.records.to_vec(), all);
-    // Trap 9: records, not batches.
+    // Offsets count records, not batches.
     assert_eq!((answer.high_watermark, answer.last_stable_offset, answer.log_start_offset), (12, 12, 0));
 }
 
 #[test]
-fn a_request_for_many_partitions_is_answered_for_each_in_its_place() {
+fn multi_partition_produce_reports_each_partition_in_order() {
     let broker = Broker::in_memory().expect("opens");
     broker.topic("many").partitions(3).create().expect("created");
     let session = Session::for_test(&broker);
@@ -165,7 +164,7 @@ fn a_request_for_many_partitions_is_answered_for_each_in_its_place() {
 }
 
 #[test]
-fn acks_say_whether_there_is_an_answer_and_other_numbers_store_nothing() {
+fn acks_controls_response_and_invalid_acks_stores_nothing() {
     let broker = broker();
     let session = Session::for_test(&broker);
     let records = batch(&["a"]);
@@ -179,12 +178,12 @@ fn acks_say_whether_there_is_an_answer_and_other_numbers_store_nothing() {
 }
 
 #[test]
-fn acks_all_mean_the_disk_also_where_no_thread_is_left_to_wait_for_it() {
+fn acks_all_syncs_without_free_blocking_thread() {
     let broker = broker();
     let session = on(&broker, Patient { is_busy: true });
     let records = batch(&["a"]);
     let mut sending = pin!(produce(&session, produce_to("t", &[(0, &records)]), 9));
-    // The broker's flush thread does it.
+    // The broker's flush thread performs the sync.
     while sending.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
         std::thread::yield_now();
     }
@@ -193,7 +192,7 @@ fn acks_all_mean_the_disk_also_where_no_thread_is_left_to_wait_for_it() {
 }
 
 #[test]
-fn records_because_of_which_a_batch_is_refused_are_named() {
+fn rejected_batch_names_invalid_records() {
     let broker = Broker::in_memory().expect("opens");
     let config = TopicConfig { cleanup_policy: CleanupPolicy::Compact, ..Default::default() };
     broker.topic("compact").config(config).create().expect("created");
@@ -243,7 +242,7 @@ fn records_outside_the_timestamp_limits_are_named_and_their_batch_is_rejected() 
 }
 
 #[test]
-fn what_can_never_be_stored_has_a_code_that_says_so() {
+fn unstorable_batch_gets_specific_error_code() {
     let broker = Broker::in_memory().expect("opens");
     broker.topic("small").max_message_bytes(1024).create().expect("created");
     let config = TopicConfig { cleanup_policy: CleanupPolicy::Compact, ..Default::default() };
@@ -260,16 +259,16 @@ fn what_can_never_be_stored_has_a_code_that_says_so() {
     assert_eq!(sent(&session, "small", &[]), Err(error_code::CORRUPT_MESSAGE));
     assert_eq!(sent(&session, "nobody", &batch(&["a"])), Err(error_code::UNKNOWN_TOPIC_OR_PARTITION));
     assert!(send(&session, "small", &old).error_message.expect("words").contains("magic 1"));
-    // A bad name, and the broker's own topics.
+    // Invalid names and internal topics.
     for name in ["../etc", "a b", "__offsets"] {
         assert!(sent(&session, name, &batch(&["a"])).is_err(), "{name}");
         broker.topic(name).open().expect_err("it was made");
     }
 }
 
-/// librdkafka and sarama have had versions that read zstd's bytes as plain records.
+/// Some versions of librdkafka and sarama read zstd-compressed bytes as plain records.
 #[test]
-fn a_client_too_old_for_zstd_neither_sends_nor_gets_it() {
+fn old_versions_neither_produce_nor_fetch_zstd() {
     let broker = broker();
     let session = Session::for_test(&broker);
     let plain = batch(&["a"]);
@@ -290,7 +289,7 @@ fn a_client_too_old_for_zstd_neither_sends_nor_gets_it() {
 }
 
 #[test]
-fn what_a_request_has_to_unpack_is_bounded_whatever_its_partitions() {
+fn decompression_budget_spans_all_partitions() {
     let broker = Broker::in_memory().expect("opens");
     broker.topic("many").partitions(3).create().expect("created");
     let limits = Limits { unpacked_bytes: 150_000, ..Limits::default() };
@@ -304,7 +303,7 @@ fn what_a_request_has_to_unpack_is_bounded_whatever_its_partitions() {
 }
 
 #[test]
-fn a_partition_that_is_named_again_in_a_fetch_is_not_read_again() {
+fn duplicate_fetch_partition_is_read_once() {
     let broker = broker();
     let session = Session::for_test(&broker);
     assert_eq!(sent(&session, "t", &batch(&["a"])), Ok(0));
@@ -314,7 +313,7 @@ fn a_partition_that_is_named_again_in_a_fetch_is_not_read_again() {
 }
 
 #[test]
-fn an_idempotent_producer_s_batch_is_stored_once_also_over_a_restart() {
+fn idempotent_batch_is_deduplicated_across_restart() {
     let fs = Simulated::memory();
     let open = || Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0).open().expect("opens");
     let first = open();
@@ -326,7 +325,7 @@ fn an_idempotent_producer_s_batch_is_stored_once_also_over_a_restart() {
         assert_eq!(sent(&session, "t", &by(0, base)), Ok(base.into()));
     }
     let check = |session: &Session| {
-        // The last five, with the offsets that they have; what was before them is out of order.
+        // The last five batches are recognized as duplicates. Older ones are out of order.
         for base in (2..12).step_by(2) {
             assert_eq!(sent(session, "t", &by(0, base)), Ok(base.into()), "sent again");
         }
@@ -347,7 +346,7 @@ fn an_idempotent_producer_s_batch_is_stored_once_also_over_a_restart() {
 }
 
 #[test]
-fn tombstones_repeated_header_names_and_their_order_come_through() {
+fn tombstones_and_duplicate_headers_are_preserved() {
     let broker = broker();
     let session = Session::for_test(&broker);
     let mut batch = BatchBuilder::new();
@@ -367,7 +366,7 @@ fn tombstones_repeated_header_names_and_their_order_come_through() {
 
 proptest! {
     #[test]
-    fn any_bytes_are_refused_or_read_by_a_consumer(
+    fn arbitrary_batch_is_rejected_or_readable(
         changes in proptest::collection::vec((any::<u16>(), any::<u8>()), 0..4),
         fields in (0..4_i32, 0..4_i32, 0..8_i16),
         codec in 0..5_usize,
@@ -408,7 +407,7 @@ proptest! {
 // ── Fetch ──
 
 #[test]
-fn a_fetch_within_a_batch_gives_it_whole_and_the_first_one_whatever_its_size() {
+fn fetch_returns_whole_batches_and_oversized_first_batch() {
     let broker = broker();
     let session = Session::for_test(&broker);
     for _ in 0..3 {
@@ -427,8 +426,8 @@ fn a_fetch_within_a_batch_gives_it_whole_and_the_first_one_whatever_its_size() {
 }
 
 #[test]
-fn a_segment_stays_open_from_one_fetch_to_the_next_and_no_longer() {
-    // Each fetch opened, mapped and faulted in anew what the one before had just let go.
+fn segment_stays_open_only_between_consecutive_fetches() {
+    // Otherwise each fetch would reopen, map and fault in the segment that the previous one released.
     let broker = broker();
     let session = Session::for_test(&broker);
     assert_eq!(sent(&session, "t", &batch(&["a"])), Ok(0));
@@ -443,7 +442,7 @@ fn a_segment_stays_open_from_one_fetch_to_the_next_and_no_longer() {
 }
 
 #[test]
-fn one_large_batch_does_not_keep_others_out_for_ever() {
+fn large_batch_does_not_starve_other_partitions() {
     let broker = Broker::in_memory().expect("opens");
     broker.topic("t").partitions(2).create().expect("created");
     let session = Session::for_test(&broker);
@@ -456,7 +455,7 @@ fn one_large_batch_does_not_keep_others_out_for_ever() {
 }
 
 #[test]
-fn nothing_is_empty_and_not_null_in_every_version() {
+fn empty_records_are_never_encoded_as_null() {
     let broker = broker();
     let session = Session::for_test(&broker);
     for version in 4..=11 {
@@ -475,13 +474,13 @@ fn nothing_is_empty_and_not_null_in_every_version() {
         let response = run(fetch(&session, request, version)).expect("an answer");
         let mut writer = Writer::new();
         response.write(&mut writer, version);
-        // One more than the length, and no tagged fields of partition, topic and response.
+        // The length plus one, then the empty tagged fields of the partition, the topic and the response.
         assert!(writer.finish().to_vec().ends_with(&[1, 0, 0, 0]), "version {version}");
     }
 }
 
 #[test]
-fn there_are_no_sessions_and_no_other_brokers() {
+fn fetch_sessions_and_follower_fetches_are_unsupported() {
     let broker = broker();
     let session = Session::for_test(&broker);
     let asked = |session_id, session_epoch| FetchRequest { session_id, session_epoch, ..fetch_from("t", &[(0, 0)]) };
@@ -501,7 +500,7 @@ fn there_are_no_sessions_and_no_other_brokers() {
 }
 
 #[test]
-fn a_topic_made_anew_is_another_one() {
+fn fetch_by_id_distinguishes_recreated_topic() {
     let broker = broker();
     let session = Session::for_test(&broker);
     let by_id = |id: TopicId| {
@@ -513,13 +512,13 @@ fn a_topic_made_anew_is_another_one() {
     let old = broker.topic("t").open().expect("opens").id();
     assert_eq!(by_id(old), (old.0.to_be_bytes(), 0));
     broker.delete_topic("t").expect("deleted");
-    let new = broker.topic("t").create().expect("made anew").id();
+    let new = broker.topic("t").create().expect("recreated").id();
     assert_eq!(by_id(old).1, error_code::UNKNOWN_TOPIC_ID);
     assert_eq!(by_id(new).1, 0);
     assert_eq!(by_id(TopicId(0)).1, error_code::UNKNOWN_TOPIC_ID);
 }
 
-/// A machine on which no time passes.
+/// An executor whose timers never fire.
 struct Patient {
     is_busy: bool,
 }
@@ -560,7 +559,8 @@ impl Wake for Woken {
     }
 }
 
-/// Has a fetch wait while `steps` happen; says how often it was woken by each, and gives the answer after the last.
+/// Runs `steps` while a fetch is waiting, asserts that each step wakes it once, and returns the response after the
+/// last.
 fn waiting(broker: &Broker, request: FetchRequest<'_>, steps: &[&dyn Fn()]) -> FetchResponse<'static> {
     let session = patient(broker);
     let woken = Arc::new(Woken::default());
@@ -569,9 +569,9 @@ fn waiting(broker: &Broker, request: FetchRequest<'_>, steps: &[&dyn Fn()]) -> F
     let mut future = pin!(fetch(&session, request, 12));
     assert!(future.as_mut().poll(&mut cx).is_pending(), "it did not wait");
     for (at, step) in steps.iter().enumerate() {
-        assert_eq!(woken.0.load(Ordering::SeqCst), at, "it was woken without news"); // SeqCst: as above
+        assert_eq!(woken.0.load(Ordering::SeqCst), at, "it was woken spuriously"); // SeqCst: a test's counter
         step();
-        assert_eq!(woken.0.load(Ordering::SeqCst), at + 1, "it was not woken"); // SeqCst: as above
+        assert_eq!(woken.0.load(Ordering::SeqCst), at + 1, "it was not woken"); // SeqCst: a test's counter
         match future.as_mut().poll(&mut cx) {
             Poll::Ready(answer) if at + 1 == steps.len() => return answer.expect("an answer"),
             Poll::Ready(answer) => panic!("answered after step {at}: {answer:?}"),
@@ -582,7 +582,7 @@ fn waiting(broker: &Broker, request: FetchRequest<'_>, steps: &[&dyn Fn()]) -> F
 }
 
 #[test]
-fn a_fetch_sleeps_until_there_is_enough_and_reads_nothing_twice() {
+fn fetch_waits_for_min_bytes_without_duplicates() {
     let broker = Broker::in_memory().expect("opens");
     let topic = broker.topic("t").partitions(2).create().expect("created");
     let send = |partition, value: &str| {
@@ -597,14 +597,14 @@ fn a_fetch_sleeps_until_there_is_enough_and_reads_nothing_twice() {
 }
 
 #[test]
-fn a_fetch_that_waits_is_answered_when_its_topic_is_deleted() {
+fn waiting_fetch_returns_when_topic_is_deleted() {
     let broker = broker();
     let answer = waiting(&broker, fetch_from("t", &[(0, 0)]), &[&|| broker.delete_topic("t").expect("deleted")]);
     assert_eq!(answer.responses[0].partitions[0].error_code, error_code::UNKNOWN_TOPIC_OR_PARTITION);
 }
 
 #[test]
-fn an_offset_that_is_not_in_the_log_is_said_at_once_and_the_end_is_waited_at() {
+fn fetch_fails_out_of_range_and_waits_at_log_end() {
     let broker = broker();
     let session = patient(&broker);
     let topic = broker.topic("t").open().expect("opens");
@@ -614,7 +614,7 @@ fn an_offset_that_is_not_in_the_log_is_said_at_once_and_the_end_is_waited_at() {
         let answer = fetched(&session, fetch_from("t", &[(0, offset)])).remove(0);
         assert_eq!(answer.error_code, error_code::OFFSET_OUT_OF_RANGE, "{offset}");
     }
-    // The batch begins before the log does: its reader passes over what is gone.
+    // The batch starts before the log start offset. The client skips the deleted records.
     let answer = fetched(&session, fetch_from("t", &[(0, 1)])).remove(0);
     assert_eq!((answer.error_code, answer.log_start_offset, answer.records.is_empty()), (0, 1, false));
     waiting(
@@ -629,7 +629,7 @@ fn an_offset_that_is_not_in_the_log_is_said_at_once_and_the_end_is_waited_at() {
 // ── Offsets and ids ──
 
 #[test]
-fn every_kind_of_time_has_its_offset() {
+fn list_offsets_resolves_every_timestamp_kind() {
     let broker = broker();
     let session = Session::for_test(&broker);
     let list = |timestamp: i64| {
@@ -648,7 +648,7 @@ fn every_kind_of_time_has_its_offset() {
     assert_eq!([-4, -5, -6].map(list), [(0, 1, -1), (0, -1, -1), (0, -1, -1)]);
     assert_eq!([0, 1001, 1002, 1003].map(list), [(0, 1, 1001), (0, 1, 1001), (0, 2, 1002), (0, -1, -1)]);
     assert_eq!(list(-7).0, error_code::UNSUPPORTED_VERSION);
-    // Each is a search, and a request has room for a million.
+    // Each entry costs a search, and a request could hold a million of them.
     let partitions = vec![ListOffsetsPartition::default(); 2];
     let topics = vec![ListOffsetsTopic { name: Cow::Borrowed("t"), partitions, ..Default::default() }];
     let response = run(list_offsets(&session, ListOffsetsRequest { topics, ..Default::default() }, 11));
@@ -657,7 +657,7 @@ fn every_kind_of_time_has_its_offset() {
 }
 
 #[test]
-fn the_only_leader_epoch_ends_where_the_log_does() {
+fn only_leader_epoch_ends_at_log_end() {
     let broker = broker();
     let session = Session::for_test(&broker);
     sent(&session, "t", &batch(&["a", "b"])).expect("stored");
@@ -674,7 +674,7 @@ fn the_only_leader_epoch_ends_where_the_log_does() {
 }
 
 #[test]
-fn a_log_s_beginning_moves_and_never_back() {
+fn delete_records_only_advances_log_start() {
     let broker = broker();
     let session = Session::for_test(&broker);
     sent(&session, "t", &batch(&["a", "b", "c"])).expect("stored");
@@ -691,7 +691,7 @@ fn a_log_s_beginning_moves_and_never_back() {
 }
 
 #[test]
-fn every_version_gives_an_id_and_a_transaction_has_a_time_in_which_it_must_end() {
+fn init_producer_id_works_in_all_versions_and_checks_timeout() {
     let broker = broker();
     let session = Session::for_test(&broker);
     let mut given: Vec<_> = (0..=5)

@@ -1,4 +1,4 @@
-//! Quotas as Kafka clients meet them: told to be quiet, refused where nothing may pass, and changed by admin clients.
+//! Tests of quotas over the Kafka protocol: throttling, rejection under a zero quota, and the admin APIs.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -35,12 +35,12 @@ fn produced(session: &Session, bytes: &[u8]) -> i16 {
 }
 
 #[test]
-fn a_producer_is_served_and_then_has_to_be_quiet_until_it_is_made_good() {
+fn producer_over_quota_is_served_then_throttled() {
     let (clock, broker) = broker();
     let batch = batch_by(ProducerStamp::NONE, &["a value of some length"]);
     let quota = Quota { produce_bytes: Some(batch.len() as u64), ..Quota::default() };
     broker.quotas().set(QuotaEntity::Client(Some("test".into())), quota).expect("set");
-    // Each request has a session of its own.
+    // Each request has its own context.
     let first = Session::for_test(&broker);
     assert_eq!((produced(&first, &batch), first.pause()), (0, Duration::ZERO), "what a second allows");
     let second = Session::for_test(&broker);
@@ -52,7 +52,7 @@ fn a_producer_is_served_and_then_has_to_be_quiet_until_it_is_made_good() {
 }
 
 #[test]
-fn a_fetch_over_its_quota_is_answered_without_records_and_with_the_time_to_come_back() {
+fn fetch_over_quota_returns_only_throttle_time() {
     let (clock, broker) = broker();
     broker.topic("t").open().and_then(|t| t.producer()).expect("there").send(Record::new("v")).expect("sent");
     let quota = Quota { fetch_bytes: Some(1), ..Quota::default() };
@@ -119,7 +119,7 @@ fn admin_clients_change_single_limits_and_find_them_again() {
 }
 
 #[test]
-fn what_is_no_quota_is_refused() {
+fn invalid_quota_is_rejected() {
     let (_, broker) = broker();
     let user = || vec![part("user", None)];
     for (entity, op) in [

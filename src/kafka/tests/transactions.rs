@@ -1,7 +1,7 @@
-//! Transactions as producers make them and as clients read them, over restarts, timeouts and successors.
+//! Tests of transactions across restarts, timeouts and producer fencing.
 //!
-//! What fails in the field: a record of an aborted transaction that is read as if it counted, one of a committed
-//! transaction that never is, or a topic on which nobody gets any further.
+//! They guard against visible aborted records, invisible committed records, and partitions on which consumers are
+//! stuck.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -47,7 +47,7 @@ use crate::kafka::txn::metadata::Stage;
 
 const NAME: &str = "loader";
 
-/// A transactional producer of one partition, as a client's library has it.
+/// A transactional producer for one partition, as a client library would implement it.
 struct Loader {
     id: i64,
     epoch: i16,
@@ -67,7 +67,7 @@ impl Loader {
         Self { id: begun.producer_id, epoch: begun.producer_epoch, sequence: 0 }
     }
 
-    /// Says that it is about to write to partition 0; the code.
+    /// Adds partition 0 to the transaction, and returns the error code.
     fn add(&self, session: &Session) -> i16 {
         let request = AddPartitionsToTxnRequest {
             v3_and_below_transactional_id: name(),
@@ -84,7 +84,7 @@ impl Loader {
         added.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code
     }
 
-    /// Says that it is about to commit offsets of group `g`; the code.
+    /// Adds the offsets of group `g` to the transaction, and returns the error code.
     fn add_offsets(&self, session: &Session) -> i16 {
         let request = AddOffsetsToTxnRequest {
             transactional_id: name(),
@@ -96,7 +96,7 @@ impl Loader {
         run(add_offsets_to_txn(session, request, 3)).expect("an answer").error_code
     }
 
-    /// Sends a batch; the code.
+    /// Sends a batch, and returns the error code.
     fn send(&mut self, session: &Session, values: &[&str]) -> i16 {
         let stamp = ProducerStamp { id: self.id, epoch: self.epoch, base_sequence: self.sequence };
         let mut bytes = batch_by(stamp, values);
@@ -119,13 +119,13 @@ impl Loader {
         run(end_txn(session, request, 3)).expect("an answer").error_code
     }
 
-    /// A whole transaction of one batch.
+    /// Runs a complete transaction with one batch.
     fn load(&mut self, session: &Session, values: &[&str], committed: bool) {
         assert_eq!((self.add(session), self.send(session, values), self.end(session, committed)), (0, 0, 0));
     }
 }
 
-/// What a client reads, by the rules of Kafka's own: of committed records only, or of all.
+/// Returns the values that a Kafka consumer with this isolation level would read.
 fn read(session: &Session, isolation_level: i8) -> Vec<String> {
     let request = FetchRequest { isolation_level, ..fetch_from("t", &[(0, 0)]) };
     let mut response = run(fetch(session, request, 12)).expect("an answer");
@@ -155,7 +155,7 @@ fn read(session: &Session, isolation_level: i8) -> Vec<String> {
     values
 }
 
-/// Whether a control batch ends with the key `0 0 0 0` and a value of six bytes.
+/// Returns whether a control batch is an abort marker: it ends with the key `0 0 0 0` and a six-byte value.
 fn is_abort(batch: &[u8]) -> bool {
     // Key length, key, value length, value, count of headers.
     batch.ends_with(&[8, 0, 0, 0, 0, 12, 0, 0, 0, 0, 0, 0, 0])
@@ -165,25 +165,25 @@ const ALL: i8 = 0;
 const COMMITTED: i8 = 1;
 
 #[test]
-fn committed_records_are_read_when_they_are_committed_and_aborted_ones_never() {
+fn read_committed_sees_committed_and_never_aborted_records() {
     let broker = broker();
     let session = Session::for_test(&broker);
     let mut loader = Loader::begin(&session);
     loader.load(&session, &["a", "b"], true);
     loader.load(&session, &["no"], false);
     assert_eq!((loader.add(&session), loader.send(&session, &["c"])), (0, 0));
-    // Behind an open transaction nothing counts yet, whosever it is.
+    // Records after the start of an open transaction are hidden, even those of other producers.
     broker.topic("t").and_send("plain");
     assert_eq!(read(&session, COMMITTED), ["a", "b"]);
     assert_eq!(read(&session, ALL), ["a", "b", "no", "c", "plain"]);
     assert_eq!(latest(&session, COMMITTED), 5);
     assert_eq!(latest(&session, ALL), 7);
-    assert_eq!((loader.end(&session, true), loader.end(&session, true)), (0, 0), "asked again it says the same");
+    assert_eq!((loader.end(&session, true), loader.end(&session, true)), (0, 0), "a retry succeeds too");
     assert_eq!(loader.end(&session, false), error_code::INVALID_TXN_STATE);
     assert_eq!(read(&session, COMMITTED), ["a", "b", "c", "plain"]);
     assert_eq!(latest(&session, COMMITTED), 8);
 
-    // A program in this process meets no marker, and comes to the end.
+    // An in-process consumer skips the markers and reaches the end of the log.
     let topic = broker.topic("t").open().expect("opens");
     let mut consumer = topic.consumer(Start::Earliest).build().expect("a consumer");
     let mut count = 0;
@@ -212,14 +212,14 @@ fn latest(session: &Session, isolation_level: i8) -> i64 {
 }
 
 #[test]
-fn nobody_writes_beside_his_transaction() {
+fn transactional_write_outside_transaction_is_rejected() {
     let broker = broker();
     let session = Session::for_test(&broker);
     let mut nobody = Loader { id: 5, epoch: 0, sequence: 0 };
     assert_eq!(nobody.add(&session), error_code::INVALID_PRODUCER_ID_MAPPING);
     assert_eq!(nobody.send(&session, &["x"]), error_code::INVALID_TXN_STATE);
     let mut loader = Loader::begin(&session);
-    assert_eq!(loader.send(&session, &["x"]), error_code::INVALID_TXN_STATE, "before it has said so");
+    assert_eq!(loader.send(&session, &["x"]), error_code::INVALID_TXN_STATE, "before AddPartitionsToTxn");
     assert_eq!(loader.end(&session, true), error_code::INVALID_TXN_STATE);
     assert_eq!(loader.add_offsets(&session), 0);
     assert_eq!(loader.send(&session, &["x"]), error_code::INVALID_TXN_STATE, "it is open, but not there");
@@ -237,7 +237,7 @@ fn nobody_writes_beside_his_transaction() {
 }
 
 #[test]
-fn a_transaction_that_is_left_open_is_given_up_when_its_time_has_come() {
+fn open_transaction_is_aborted_on_timeout() {
     let clock = Clock::manual(Timestamp(1_000_000));
     let broker = Broker::builder().fs(Simulated::memory()).data_dir("/data").min_free_bytes(0).clock(clock.clone());
     let broker = broker.open().expect("opens");
@@ -254,7 +254,7 @@ fn a_transaction_that_is_left_open_is_given_up_when_its_time_has_come() {
 }
 
 #[test]
-fn open_and_decided_transactions_are_what_they_were_after_a_restart() {
+fn open_and_decided_transactions_survive_restart() {
     let machine = Simulated::new(7);
     let open = |machine: &Simulated| {
         let builder = Broker::builder().fs(machine.clone()).data_dir("/data").min_free_bytes(0);
@@ -268,7 +268,7 @@ fn open_and_decided_transactions_are_what_they_were_after_a_restart() {
     loader.load(&session, &["a"], true);
     assert_eq!((loader.add(&session), loader.send(&session, &["b"])), (0, 0));
 
-    // The power is cut while it is open.
+    // Crash while the transaction is open.
     let machine = machine.crash(1);
     let second = open(&machine);
     let session = Session::for_test(&second);
@@ -276,13 +276,13 @@ fn open_and_decided_transactions_are_what_they_were_after_a_restart() {
     assert_eq!((loader.send(&session, &["c"]), loader.end(&session, true)), (0, 0), "it goes on");
     assert_eq!(read(&session, COMMITTED), ["a", "b", "c"]);
 
-    // And right behind a decision, before anything is done about it.
+    // Crash right after a decision, before any marker is written.
     for (value, stage) in [("d", Stage::Committing), ("never", Stage::Aborting)] {
         assert_eq!((loader.add(&session), loader.send(&session, &[value])), (0, 0));
         Transactions::open(session.broker()).expect("they are").decide(NAME, stage);
         if stage == Stage::Committing {
             assert_eq!(loader.add(&session), error_code::CONCURRENT_TRANSACTIONS);
-            assert_eq!(loader.end(&session, true), 0, "whoever asks again has it done");
+            assert_eq!(loader.end(&session, true), 0, "a retry completes the transaction");
         }
     }
     assert_eq!(read(&session, COMMITTED), ["a", "b", "c", "d"]);
@@ -294,7 +294,7 @@ fn open_and_decided_transactions_are_what_they_were_after_a_restart() {
 }
 
 #[test]
-fn offsets_are_committed_with_their_transaction_or_not_at_all() {
+fn offsets_commit_atomically_with_transaction() {
     let broker = broker();
     let session = Session::for_test(&broker);
     broker.topic("t").and_send("read");
@@ -333,7 +333,7 @@ fn offsets_are_committed_with_their_transaction_or_not_at_all() {
 }
 
 #[test]
-fn an_end_that_was_decided_and_not_carried_out_is_by_whoever_comes_next() {
+fn decided_transaction_is_completed_by_next_request() {
     let clock = Clock::manual(Timestamp(1_000_000));
     let broker = Broker::builder().fs(Simulated::memory()).data_dir("/data").min_free_bytes(0).clock(clock.clone());
     let broker = broker.open().expect("opens");
@@ -344,16 +344,16 @@ fn an_end_that_was_decided_and_not_carried_out_is_by_whoever_comes_next() {
     assert_eq!((loader.add(&session), loader.send(&session, &["a"])), (0, 0));
     book.decide(NAME, Stage::Committing);
     loader = Loader::begin(&session);
-    assert_eq!(read(&session, COMMITTED), ["a"], "its successor has seen to it");
+    assert_eq!(read(&session, COMMITTED), ["a"], "the next producer completed it");
     assert_eq!((loader.add(&session), loader.send(&session, &["b"])), (0, 0));
     book.decide(NAME, Stage::Committing);
     assert_eq!(read(&session, COMMITTED), ["a"]);
     clock.advance(Duration::from_secs(60));
-    assert_eq!(read(&session, COMMITTED), ["a", "b"], "a reader has, when its time was up");
+    assert_eq!(read(&session, COMMITTED), ["a", "b"], "a fetch completed it after the timeout");
 }
 
 #[test]
-fn a_journal_of_many_transactions_is_written_anew_and_says_the_same() {
+fn changelog_rewrite_preserves_transaction_state() {
     let fs = Simulated::memory();
     let open = || Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0).open().expect("opens");
     let first = open();
@@ -362,7 +362,7 @@ fn a_journal_of_many_transactions_is_written_anew_and_says_the_same() {
     let mut loader = Loader::begin(&session);
     loader.load(&session, &["a"], true);
     loader.load(&session, &["no"], false);
-    // Three changes each: the journal fills a segment and is written anew twice.
+    // Each transaction writes three records, so the changelog fills a segment and is rewritten twice.
     for _ in 0..4_400 {
         assert_eq!((loader.add(&session), loader.end(&session, true)), (0, 0));
     }
@@ -382,7 +382,7 @@ fn a_journal_of_many_transactions_is_written_anew_and_says_the_same() {
 }
 
 #[test]
-fn a_topic_that_was_deleted_keeps_no_transaction_from_ending() {
+fn deleted_topic_does_not_block_transaction_end() {
     let broker = broker();
     let session = Session::for_test(&broker);
     let mut loader = Loader::begin(&session);
@@ -394,7 +394,7 @@ fn a_topic_that_was_deleted_keeps_no_transaction_from_ending() {
 }
 
 #[test]
-fn who_waits_since_before_the_first_transaction_is_given_nothing_that_is_open() {
+fn fetch_waiting_before_first_transaction_sees_no_open_records() {
     let broker = broker();
     let session = patient(&broker);
     let request = FetchRequest { isolation_level: COMMITTED, ..fetch_from("t", &[(0, 0)]) };
@@ -410,9 +410,9 @@ fn who_waits_since_before_the_first_transaction_is_given_nothing_that_is_open() 
     assert_eq!(aborted.iter().map(|one| (one.producer_id, one.first_offset)).collect::<Vec<_>>(), [(loader.id, 0)]);
 }
 
-/// Where a transaction begins is noted durably, what others have written before it is not.
+/// A transaction's first offset is persisted, but the records that other producers wrote before it may not be.
 #[test]
-fn a_power_cut_that_shortens_a_log_leaves_its_open_transactions_open() {
+fn transaction_stays_open_after_crash_shortens_log() {
     let machine = Simulated::new(7);
     let open = |machine: &Simulated| {
         let builder = Broker::builder().fs(machine.clone()).data_dir("/data").min_free_bytes(0);
@@ -444,7 +444,7 @@ fn a_power_cut_that_shortens_a_log_leaves_its_open_transactions_open() {
 }
 
 #[test]
-fn a_topic_that_cannot_be_opened_just_now_has_its_transactions_ended_later() {
+fn transaction_completes_after_topic_becomes_available() {
     let machine = Simulated::memory();
     let open = || Broker::builder().fs(machine.clone()).data_dir("/data").min_free_bytes(0).open().expect("opens");
     let first = open();
@@ -467,7 +467,7 @@ fn a_topic_that_cannot_be_opened_just_now_has_its_transactions_ended_later() {
     let second = open();
     let session = Session::for_test(&second);
     Transactions::open(session.broker()).expect("the journal can be read");
-    is_broken.store(false, Ordering::SeqCst); // SeqCst: as above
+    is_broken.store(false, Ordering::SeqCst); // SeqCst: a test's switch
     machine.heal();
     assert_eq!(read(&session, COMMITTED), [""; 0], "an aborted record counts");
     loader = Loader::begin(&session);
@@ -476,7 +476,7 @@ fn a_topic_that_cannot_be_opened_just_now_has_its_transactions_ended_later() {
 }
 
 #[test]
-fn a_producer_that_had_no_answer_begins_again_as_whom_it_was_and_nobody_else_does() {
+fn init_producer_id_retry_succeeds_only_for_same_producer() {
     let broker = broker();
     let session = Session::for_test(&broker);
     let renew = |Loader { id: producer_id, epoch: producer_epoch, .. }: &Loader| {
@@ -493,7 +493,7 @@ fn a_producer_that_had_no_answer_begins_again_as_whom_it_was_and_nobody_else_doe
     };
     let fenced = (error_code::PRODUCER_FENCED, -1);
     let loader = Loader::begin(&session);
-    // With a transaction that it leaves open, and without.
+    // Renew with an open transaction, and without one.
     assert_eq!(loader.add(&session), 0);
     let (code, epoch) = renew(&loader);
     assert!(code == 0 && epoch > loader.epoch);
@@ -502,18 +502,18 @@ fn a_producer_that_had_no_answer_begins_again_as_whom_it_was_and_nobody_else_doe
     let (code, epoch) = renew(&loader);
     assert_eq!((code, renew(&loader)), (0, (0, epoch)));
 
-    // It has had one by now.
+    // Now the producer has received the response.
     let renewed = Loader { epoch, ..loader };
     assert_eq!(renewed.add(&session), 0);
     assert_eq!(renew(&loader), fenced);
     assert_eq!(renewed.end(&session, true), 0);
-    // Another has its name.
+    // Another producer takes over the transactional ID.
     Loader::begin(&session);
     assert_eq!(renew(&renewed), fenced);
 }
 
 /// Kafka's log cleaner removes aborted records first and their marker later. A client that is told of an aborted
-/// transaction hides its producer's batches until it meets that marker.
+/// transaction hides that producer's batches until it sees the marker.
 #[test]
 fn aborted_transaction_is_reported_only_with_its_data_and_pruned_with_its_marker() {
     let (machine, clock) = (Simulated::new(7), Clock::manual(Timestamp(1_000_000)));
@@ -536,7 +536,7 @@ fn aborted_transaction_is_reported_only_with_its_data_and_pruned_with_its_marker
     send("first");
     loader.load(&session, &["no"], false);
     loader.load(&session, &["a"], true);
-    // It keeps the segment from before compaction.
+    // This consumer still holds the segment from before the compaction.
     let slow = topic.consumer(Start::Earliest).isolation_level(IsolationLevel::ReadCommitted).max_poll_records(1);
     let mut slow = slow.build().expect("a consumer");
     assert!(slow.poll(Duration::ZERO).expect("a poll").is_some());

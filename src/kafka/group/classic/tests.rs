@@ -1,9 +1,9 @@
-//! What fails here in the field: clients that join round and round, a generation with two leaders or two owners, a
-//! group that waits for somebody who is gone, a restart of a static member that has everybody stop.
+//! Tests of the classic group state machine. They guard against endless rebalances, two leaders or owners in one
+//! generation, waiting for a dead member, and a rebalance on the restart of a static member.
 
 use super::*;
 
-/// A group and the hand of its clock.
+/// A group under test and its simulated time.
 struct Scene {
     group: Classic,
     now: Duration,
@@ -61,19 +61,19 @@ impl Scene {
         self.group.heartbeat(self.now, caller)
     }
 
-    /// Who is out by then.
+    /// Advances the time, and returns the evicted members.
     fn pass(&mut self, seconds: u64) -> Vec<String> {
         self.now += Duration::from_secs(seconds);
         self.group.tick(self.now)
     }
 
-    /// Two members in generation 2, with a share each.
+    /// Creates two members in generation 2, each with an assignment.
     fn two(&mut self) -> [Ticket; 2] {
         let first = self.join("");
         let second = self.join("");
         let first = self.join(&first.member);
         let synced = self.sync(&second, &[]).expect("a member");
-        assert_eq!(self.group.synced(&synced), None, "the leader has not shared out");
+        assert_eq!(self.group.synced(&synced), None, "the leader has not sent the assignments");
         let leader = self.sync(&first, &[(&first.member, "a"), (&second.member, "b")]).expect("the leader");
         assert_eq!(self.group.synced(&synced), Some(Ok(b"b".to_vec())));
         assert_eq!(self.group.synced(&leader), Some(Ok(b"a".to_vec())));
@@ -83,7 +83,7 @@ impl Scene {
 }
 
 #[test]
-fn a_newcomer_waits_until_the_others_have_joined_anew_and_one_leads() {
+fn new_member_waits_for_rejoins_and_one_leads() {
     let mut scene = Scene::new(Leader::Member);
     let first = scene.join("");
     let joined = scene.joined(&first);
@@ -106,13 +106,13 @@ fn a_newcomer_waits_until_the_others_have_joined_anew_and_one_leads() {
 }
 
 #[test]
-fn who_does_not_join_anew_in_time_is_out_and_the_others_go_on() {
+fn member_that_misses_rebalance_timeout_is_evicted() {
     let mut scene = Scene::new(Leader::Member);
     let [first, second] = scene.two();
     let third = scene.join("");
     for _ in 0..5 {
         let caller = Caller { member: &first.member, instance: None, generation: 2 };
-        assert_eq!(scene.group.may_commit(scene.now, caller), Ok(()), "what it has done before counts");
+        assert_eq!(scene.group.may_commit(scene.now, caller), Ok(()), "it may still commit its earlier work");
         scene.pass(5);
         assert_eq!(scene.beat(&first, 2), Err(Refusal::RebalanceInProgress));
         assert_eq!(scene.beat(&second, 2), Err(Refusal::RebalanceInProgress));
@@ -126,7 +126,7 @@ fn who_does_not_join_anew_in_time_is_out_and_the_others_go_on() {
 }
 
 #[test]
-fn who_falls_silent_is_out_after_its_session_and_who_waits_is_not() {
+fn session_timeout_evicts_silent_but_not_waiting_member() {
     let mut scene = Scene::new(Leader::Member);
     let [first, second] = scene.two();
     scene.pass(9);
@@ -138,23 +138,23 @@ fn who_falls_silent_is_out_after_its_session_and_who_waits_is_not() {
     assert_eq!(scene.joined(&again).members.len(), 1);
 
     let third = scene.join("");
-    scene.beat(&again, 3).expect_err("join anew");
+    scene.beat(&again, 3).expect_err("must rejoin");
     for _ in 0..2 {
         scene.pass(8);
-        scene.beat(&again, 3).expect_err("join anew");
+        scene.beat(&again, 3).expect_err("must rejoin");
     }
     assert_eq!(scene.group.joined(&third), None, "it waits, and is alive");
 }
 
 #[test]
-fn who_waits_for_others_is_not_late_itself() {
+fn member_waiting_for_others_does_not_time_out() {
     let mut scene = Scene::new(Leader::Member);
     let [first, second] = scene.two();
     scene.join("");
     let waiting = scene.join(&second.member);
     for _ in 0..3 {
         scene.pass(5);
-        scene.beat(&first, 2).expect_err("join anew");
+        scene.beat(&first, 2).expect_err("must rejoin");
     }
     assert_eq!(scene.group.joined(&waiting), None);
     scene.join(&first.member);
@@ -162,7 +162,7 @@ fn who_waits_for_others_is_not_late_itself() {
 }
 
 #[test]
-fn who_joins_and_does_not_ask_for_its_share_is_out_too() {
+fn member_that_never_syncs_is_evicted() {
     let mut scene = Scene::new(Leader::Member);
     let first = scene.join("");
     scene.joined(&first);
@@ -176,8 +176,7 @@ fn who_joins_and_does_not_ask_for_its_share_is_out_too() {
 }
 
 #[test]
-fn a_new_member_that_asks_twice_is_named_first_and_waited_for() {
-    // Trap 14.
+fn pending_member_gets_id_and_delays_rebalance() {
     let mut scene = Scene::new(Leader::Member);
     let named = |scene: &mut Scene| {
         let joining = Joining { asks_twice: true, ..scene.joining("") };
@@ -188,7 +187,7 @@ fn a_new_member_that_asks_twice_is_named_first_and_waited_for() {
     };
     let (first, second) = (named(&mut scene), named(&mut scene));
     let one = scene.join(&first);
-    assert_eq!(scene.group.joined(&one), None, "the second was promised a place");
+    assert_eq!(scene.group.joined(&one), None, "the second is a pending member");
     let two = scene.join(&second);
     assert_eq!((scene.joined(&one).generation, scene.joined(&two).generation), (1, 1));
 
@@ -198,16 +197,16 @@ fn a_new_member_that_asks_twice_is_named_first_and_waited_for() {
     scene.join(&second);
     assert_eq!(scene.group.joined(&third), None);
     scene.pass(10);
-    assert_eq!(scene.joined(&third).generation, 2, "the ghost's time is over");
+    assert_eq!(scene.joined(&third).generation, 2, "the pending member has expired");
     let joining = scene.joining(&ghost);
     assert_eq!(scene.group.join(scene.now, joining), Err(Refusal::UnknownMember));
-    // A static member has a name already.
+    // A static member does not need to obtain a member ID first.
     let joining = Joining { asks_twice: true, instance: Some("a".into()), ..scene.joining("") };
     assert!(scene.group.join(scene.now, joining).is_ok());
 }
 
 #[test]
-fn a_static_member_comes_back_to_its_share_and_nobody_hears_of_it() {
+fn static_member_rejoins_without_rebalance() {
     let mut scene = Scene::new(Leader::Member);
     let old = scene.join_as("a");
     let other = scene.join("");
@@ -228,13 +227,13 @@ fn a_static_member_comes_back_to_its_share_and_nobody_hears_of_it() {
     assert_eq!(scene.beat(&old, 2), Err(Refusal::FencedInstance));
     assert_eq!(scene.group.joined(&old), Some(Err(Refusal::FencedInstance)));
 
-    scene.group.leave(scene.now, "", Some("a")).expect("named by its static name alone");
+    scene.group.leave(scene.now, "", Some("a")).expect("the instance ID is enough");
     assert_eq!(scene.beat(&other, 2), Err(Refusal::RebalanceInProgress));
     assert_eq!(scene.group.leave(scene.now, "", Some("a")), Err(Refusal::UnknownMember));
 }
 
 #[test]
-fn a_static_member_that_is_away_is_kept_over_a_rebalance() {
+fn absent_static_member_survives_rebalance() {
     let mut scene = Scene::new(Leader::Member);
     let away = scene.join_as("a");
     scene.sync(&away, &[]).expect("the leader");
@@ -243,14 +242,14 @@ fn a_static_member_that_is_away_is_kept_over_a_rebalance() {
     let other = scene.join("");
     scene.pass(30);
     let joined = scene.joined(&other);
-    assert_eq!((&*joined.leader, joined.members.len()), (&*other.member, 2), "who is here leads");
+    assert_eq!((&*joined.leader, joined.members.len()), (&*other.member, 2), "the present member leads");
     scene.sync(&other, &[]).expect("the leader");
     scene.pass(1);
     assert_eq!(scene.beat(&other, 2), Ok(()));
 }
 
 #[test]
-fn the_way_of_sharing_out_that_most_prefer_and_all_know_is_taken() {
+fn most_preferred_common_protocol_is_selected() {
     let mut scene = Scene::new(Leader::Member);
     let lists: [&[&str]; 3] = [&["mine", "range", "sticky"], &["sticky", "range"], &["range", "sticky"]];
     let mut tickets = Vec::new();
@@ -277,11 +276,11 @@ fn the_way_of_sharing_out_that_most_prefer_and_all_know_is_taken() {
 }
 
 #[test]
-fn a_member_whose_answer_was_lost_gets_it_again_and_the_leader_shares_out_anew() {
+fn rejoin_repeats_response_unless_leader_rebalances() {
     let mut scene = Scene::new(Leader::Member);
     let lone = scene.join("");
     let again = scene.join(&lone.member);
-    assert_eq!([&lone, &again].map(|ticket| scene.joined(ticket).generation), [1, 1], "nobody has shared out yet");
+    assert_eq!([&lone, &again].map(|ticket| scene.joined(ticket).generation), [1, 1], "no assignment yet");
 
     let mut scene = Scene::new(Leader::Member);
     let [first, second] = scene.two();
@@ -296,7 +295,7 @@ fn a_member_whose_answer_was_lost_gets_it_again_and_the_leader_shares_out_anew()
 }
 
 #[test]
-fn who_waits_for_a_share_hears_when_the_generation_ends_first() {
+fn waiting_sync_fails_when_rebalance_starts() {
     let mut scene = Scene::new(Leader::Member);
     let first = scene.join("");
     let second = scene.join("");
@@ -313,7 +312,7 @@ fn who_waits_for_a_share_hears_when_the_generation_ends_first() {
 }
 
 #[test]
-fn where_the_server_leads_no_member_does() {
+fn broker_side_assignment_elects_no_member_leader() {
     let mut scene = Scene::new(Leader::Server);
     let first = scene.join("");
     let joined = scene.joined(&first);
@@ -327,7 +326,7 @@ fn where_the_server_leads_no_member_does() {
 }
 
 #[test]
-fn a_new_member_that_asks_again_while_it_waits_is_not_late() {
+fn new_member_retrying_join_does_not_time_out() {
     let mut scene = Scene::new(Leader::Member);
     let [first, second] = scene.two();
     let new = scene.join("");
@@ -335,8 +334,8 @@ fn a_new_member_that_asks_again_while_it_waits_is_not_late() {
     let again = scene.join(&new.member);
     for _ in 0..3 {
         scene.pass(5);
-        scene.beat(&first, 2).expect_err("join anew");
-        scene.beat(&second, 2).expect_err("join anew");
+        scene.beat(&first, 2).expect_err("must rejoin");
+        scene.beat(&second, 2).expect_err("must rejoin");
     }
     assert_eq!(scene.group.joined(&again), None);
     scene.join(&first.member);
@@ -345,7 +344,7 @@ fn a_new_member_that_asks_again_while_it_waits_is_not_late() {
 }
 
 #[test]
-fn who_was_promised_a_place_cannot_take_a_static_name_with_it() {
+fn pending_member_cannot_take_over_instance_id() {
     let mut scene = Scene::new(Leader::Member);
     let fixed = scene.join_as("a");
     let joining = Joining { asks_twice: true, ..scene.joining("") };
@@ -356,7 +355,7 @@ fn who_was_promised_a_place_cannot_take_a_static_name_with_it() {
 }
 
 #[test]
-fn a_group_has_an_end_also_for_those_who_only_ask() {
+fn group_size_limit_counts_pending_members() {
     let mut scene = Scene::new(Leader::Member);
     let lone = scene.join("");
     for _ in 1..MEMBERS_MAX {
