@@ -114,8 +114,7 @@ pub(crate) struct Evicted {
 const GONE_MAX: usize = 1024;
 
 // Eviction reasons. These texts are part of the protocol between nodes: the coordinator sends them, and `reason`
-// compares
-// them as strings. Do not reword them, or nodes of different releases will not recognize each other's reasons.
+// compares them as strings. Do not reword them, or nodes of different releases will not recognize each other's reasons.
 const STALLED: &str = "it had not polled for longer than max.poll.interval.ms";
 const HELD_ON: &str = "it had not given up its revoked partitions within the rebalance timeout";
 const REPLACED: &str = "another consumer took its static name";
