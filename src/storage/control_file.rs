@@ -58,11 +58,11 @@ pub(crate) enum Left {
 /// The content of a control file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Control {
-    /// The first offset of the log.
+    /// The log start offset.
     pub(crate) log_start: Offset,
-    /// Everything below is on the disk.
+    /// The position up to which the log is durable.
     pub(crate) recovery_point: RecoveryPoint,
-    /// The machine's boot in which this was written.
+    /// The OS boot ID at the time of writing.
     pub(crate) boot_id: u128,
     /// The shutdown state.
     pub(crate) left: Left,

@@ -131,10 +131,10 @@ impl Head {
             return Ok(());
         }
         if self.flags != 0 {
-            return Err("a frame has flags that this release does not know");
+            return Err("a frame has unknown flags");
         }
         if self.crc != self.checksum(place, payload) {
-            return Err("a frame's checksum does not hold");
+            return Err("frame checksum mismatch");
         }
         Ok(())
     }
@@ -170,12 +170,12 @@ pub(crate) fn end_of(position: u64, len: u64) -> u64 {
 
 /// Checks a batch frame's payload: its length against the frame's, and its own CRC-32C (F-10).
 fn check_batch(payload: &[u8]) -> Result<batch::BatchView<'_>, &'static str> {
-    let view = batch::BatchView::parse(payload).map_err(|_| "a batch's header makes no sense")?;
+    let view = batch::BatchView::parse(payload).map_err(|_| "a batch header is invalid")?;
     if view.header().batch_len != payload.len() {
-        return Err("a batch's length is not its frame's");
+        return Err("a batch's length does not match its frame");
     }
     if !seeded_bug!("no_crc_check") {
-        view.verify().map_err(|_| "a batch's checksum does not hold")?;
+        view.verify().map_err(|_| "batch checksum mismatch")?;
     }
     Ok(view)
 }
@@ -192,12 +192,12 @@ pub(crate) enum Frame<'a> {
 /// Decodes and validates the frame at `place`, given the segment's bytes from that position in `rest`. Returns the
 /// reason if the frame is invalid or incomplete.
 pub(crate) fn decode(place: Place, rest: &[u8]) -> Result<Frame<'_>, &'static str> {
-    let (head, rest) = rest.split_first_chunk().ok_or("a frame ends inside its head")?;
-    let head = Head::read(place, *head).ok_or("there is no frame where one should be")?;
+    let (head, rest) = rest.split_first_chunk().ok_or("a frame head is truncated")?;
+    let head = Head::read(place, *head).ok_or("an expected frame is missing")?;
     match head.kind {
         Kind::Pad => head.check(place, &[]).map(|()| Frame::Pad),
         Kind::Batch => {
-            let payload = rest.get(..head.len as usize).ok_or("a frame is longer than what is left of its segment")?;
+            let payload = rest.get(..head.len as usize).ok_or("a frame extends past the end of its segment")?;
             head.check(place, payload)?;
             Ok(Frame::Batch { batch: check_batch(payload)?, end: head.end(place.position) })
         }

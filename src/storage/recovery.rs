@@ -475,7 +475,7 @@ impl Recovered {
         self.report.torn = is_loss.then(|| TornTail {
             path: FileName::Segment(self.end.segment).path(dir),
             position: self.end.position,
-            reason: reason.unwrap_or("the segments behind it do not follow"),
+            reason: reason.unwrap_or("the next segment does not start at the expected offset"),
             segments_removed,
         });
         self.report.quarantined = truncation.saved.into_iter().rev().collect();
@@ -601,7 +601,9 @@ impl<'a> LogWalk<'a> {
             match self.segment(&*file, &header)? {
                 Stop::Sealed if is_last => return Ok(()),
                 Stop::Sealed if self.bases[at + 1] == self.end.offset => at += 1,
-                Stop::Sealed => return self.stop_at(at, file, header, "the segments behind it do not follow"),
+                Stop::Sealed => {
+                    return self.stop_at(at, file, header, "the next segment does not start at the expected offset");
+                }
                 Stop::Broken(reason) if self.is_corrupt(&*file, &header)? => match self.next_whole(&*file, &header)? {
                     // A valid batch follows, so this is corruption and not a torn tail.
                     Some((position, offset)) => {
@@ -625,7 +627,7 @@ impl<'a> LogWalk<'a> {
         if self.bases[at] == self.end.offset {
             return Ok(());
         }
-        self.damage(self.end.position, self.bases[at], "the segments do not follow each other")
+        self.damage(self.end.position, self.bases[at], "offsets are missing between two segments")
     }
 
     /// Returns the byte position and base offset of the next valid batch after the invalid frame.
@@ -770,7 +772,7 @@ impl<'a> LogWalk<'a> {
                 Ok(None) => return Ok(Stop::Sealed),
                 // F-13: offsets have no gaps.
                 Ok(Some((span, _))) if span.base_offset != self.end.offset => {
-                    return Ok(Stop::Broken("a batch does not follow the one before it"));
+                    return Ok(Stop::Broken("a batch does not start at the expected offset"));
                 }
                 Ok(Some((span, end))) => {
                     self.end.offset = span.end_offset;

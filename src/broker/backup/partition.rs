@@ -296,7 +296,7 @@ impl<'a> PartitionCopy<'a> {
             }
         }
         let last = listed.last().map_or_else(|| self.source.clone(), |last| last.path.clone());
-        self.skip_to(durable, &last, "the log ends before what was known to be on the disk")?;
+        self.skip_to(durable, &last, "the log ends before its recovery point")?;
         Ok(true)
     }
 

@@ -92,7 +92,7 @@ impl SegmentCopy {
                 Err(reason) => return Ok(Some(reason)),
             };
             if batch.base_offset < self.end || batch.base_offset > self.end && self.header.compacted.is_none() {
-                return Ok(Some("a batch does not follow the one before it"));
+                return Ok(Some("a batch does not start at the expected offset"));
             }
             seen.producer_ids |= batch.producer_id >= 0;
             seen.transactions |= batch.is_transactional();

@@ -59,10 +59,10 @@ enum Load {
 }
 
 impl Claim {
-    /// Claims a log. When it returns everything is here that was decided before.
+    /// Takes over as the log's writer. On return, this node has all records that were committed earlier.
     ///
     /// # Errors
-    /// [`Error::Timeout`] without a majority, or where this host is too far behind.
+    /// [`Error::Timeout`] without a quorum, or if this node lags too far behind.
     pub(crate) fn new(partition: &Arc<Partition>) -> Result<Self> {
         let (bytes, max_timestamp) = (&mut filler(GAP)[..], Timestamp(0));
         let end = partition.append(Appending { bytes, count: GAP, max_timestamp })? + u64::from(GAP);

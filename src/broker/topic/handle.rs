@@ -338,7 +338,7 @@ impl Topic {
         if record.key.is_some() || !self.inner.settings.compacts() {
             return Ok(());
         }
-        let what = format!("a record without a key cannot be sent to the compacted topic {}; set a key", self.name());
+        let what = format!("a record without a key, in {}, which is a compacted topic; set a key", self.name());
         Err(Error::InvalidRecord { what })
     }
 

@@ -90,13 +90,13 @@ impl Header {
 
     pub(super) fn decode(bytes: &[u8], base_offset: Offset, owner: Owner) -> Result<Self, NoHeader> {
         if bytes.len() < COMPACTED_USED {
-            return Err(NoHeader::Damaged("it ends inside its header"));
+            return Err(NoHeader::Damaged("the segment header is truncated"));
         }
         if &bytes[..8] != MAGIC {
-            return Err(NoHeader::Damaged("it does not begin as a segment does"));
+            return Err(NoHeader::Damaged("the segment header has an invalid magic number"));
         }
         if small(bytes, CRC_AT) != crc32fast::hash(&bytes[..CRC_AT]) {
-            return Err(NoHeader::Damaged("its header's checksum does not hold"));
+            return Err(NoHeader::Damaged("segment header checksum mismatch"));
         }
         let compacted = match small(bytes, 8) {
             VERSION_PLAIN => None,
@@ -112,10 +112,10 @@ impl Header {
             compacted,
         };
         if header.owner != owner {
-            return Err(NoHeader::Damaged("it belongs to another partition"));
+            return Err(NoHeader::Damaged("the segment belongs to another partition"));
         }
         if header.base_offset != base_offset {
-            return Err(NoHeader::Damaged("its header names another base offset than its file"));
+            return Err(NoHeader::Damaged("the base offset in the header does not match the file name"));
         }
         Ok(header)
     }
@@ -134,7 +134,7 @@ impl Compacted {
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
         if small(bytes, COMPACTED_CRC_AT) != crc32fast::hash(&bytes[..COMPACTED_CRC_AT]) {
-            return Err("the checksum of what compaction wrote into its header does not hold");
+            return Err("checksum mismatch in the header's compaction fields");
         }
         Ok(Self {
             end_offset: number(bytes, 72),

@@ -122,7 +122,7 @@ impl Segment {
     /// so that it can be fsynced.
     ///
     /// # Errors
-    /// Returns `Ok(Err(`[`NoHeader`]`))` if the file is not a valid segment of this partition.
+    /// The inner result is a [`HeaderError`] if the file is not a valid segment of this partition.
     pub(crate) fn open_sealed(
         fs: &dyn Fs,
         dir: &Path,
@@ -192,7 +192,7 @@ impl Segment {
     fn frame_at(&self, position: u64, committed: u64) -> Result<Found<'_>, &'static str> {
         if position + HEAD_LEN > committed {
             let ends_early = self.is_cut() && position + HEAD_LEN <= self.header.bytes;
-            return if ends_early { Err("the file is shorter than it was") } else { Ok(Found::End) };
+            return if ends_early { Err("the file has been truncated") } else { Ok(Found::End) };
         }
         let place = Place { generation: self.header.generation, position };
         Ok(match frame::decode(place, self.map.slice(position..committed))? {
@@ -404,9 +404,9 @@ fn read_index(fs: &dyn Fs, dir: &Path, header: &Header) -> Option<Index> {
 pub(crate) struct Span {
     /// The first record's offset.
     pub(crate) base_offset: Offset,
-    /// The offset behind the last record.
+    /// The offset after the last record.
     pub(crate) end_offset: Offset,
-    /// The latest timestamp.
+    /// The maximum record timestamp.
     pub(crate) max_timestamp: Timestamp,
 }
 

@@ -47,7 +47,7 @@ impl Acls {
     ///
     /// # Errors
     /// - [`Error::Denied`] without `Alter` permission on the cluster.
-    /// - [`Error::InvalidConfig`] if an ACL is invalid and could never match.
+    /// - [`Error::InvalidConfig`] if a resource name is empty, or the cluster resource is not named `kafka-cluster`.
     /// - [`Error::Unsupported`] if the broker uses a custom [authorizer](crate::BrokerBuilder::authorizer).
     /// - [`Error::Closed`], [`Error::StorageFull`] or [`Error::Io`]. Nothing has changed.
     /// - [`Error::Fenced`] if the fsync failed. The ACLs are in effect but may be lost in a power failure.
