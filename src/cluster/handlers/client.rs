@@ -1,4 +1,5 @@
-//! What a node answers [visitors](crate::cluster::protocol::client), and members that have no replica of a partition.
+//! Handlers for [requests from cluster clients](crate::cluster::protocol::client), and from members that have no
+//! replica of a partition.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -27,10 +28,10 @@ use crate::common::types::Offset;
 use crate::log::proxy::Told;
 use crate::log::{Cursor, Log};
 
-/// An answer takes no longer than that.
+/// The longest time that a long poll is held, whatever the client requests.
 const HOLD_MAX: Duration = Duration::from_secs(5);
 
-/// What the batches of one command may come to when they are unpacked.
+/// The limit on the total decompressed size of the batches in one command.
 const UNPACKED_BYTES: usize = 64 << 20;
 
 fn hold(ms: u32) -> Duration {
@@ -41,20 +42,20 @@ fn refused(error: Error) -> Fault {
     Fault::Refused(error.to_string())
 }
 
-/// Has batches decided only that a reader can read: where they are appended nobody looks at their records.
+/// Validates the batches in a client's proposal. The records are not checked again when they are appended.
 fn checked(mut items: Vec<Item>) -> Result<Vec<Item>> {
     let mut unpacked_left = UNPACKED_BYTES;
     for item in &mut items {
         if let Item::Atomic { parcels, .. } = item {
             check_parcels(parcels)?;
         }
-        // Other items are refused where they are done, by each node alike.
+        // Other items are validated when they are applied, with the same result on every node.
         let Item::Append { count, max_timestamp, batch, .. } = item else { continue };
         let mut bytes = Vec::from(std::mem::take(batch));
         let its = validate::check(&mut bytes, &mut unpacked_left)
             .map_err(|error| Error::InvalidRecord { what: error.to_string() })?;
         if its.count != *count {
-            let what = format!("a batch of {} records that is said to have {count}", its.count);
+            let what = format!("the batch has {} records, but the request declares {count}", its.count);
             return Err(Error::InvalidRecord { what });
         }
         (*max_timestamp, *batch) = (its.max_timestamp.0, bytes.into());
@@ -63,7 +64,7 @@ fn checked(mut items: Vec<Item>) -> Result<Vec<Item>> {
 }
 
 impl Node {
-    /// Answers a visitor.
+    /// Handles a cluster client's request and returns the encoded response.
     pub(crate) async fn receive(&self, visit: Visit) -> Vec<u8> {
         match visit {
             Visit::Look { seen, after, hold_ms } => encode(&self.show(seen, after, hold(hold_ms)).await),
@@ -76,7 +77,7 @@ impl Node {
             }
             Visit::Find(at, start) => encode(&blocking(|| {
                 self.tell(at, |log| match start {
-                    // It is for who asks to say whether the log has it.
+                    // The caller checks whether the offset is in range.
                     Start::Offset(offset) => Ok(offset),
                     start => log.offset_of(start, Visibility::Committed),
                 })
@@ -94,15 +95,15 @@ impl Node {
         timeout(TRY, ledger.applied().until(after)).await.ok()?;
         let now = |version| Seen { node: identity.node, incarnation: identity.incarnation, version };
         let is_new = || (seen != Some(now(self.registry().version()))).then_some(());
-        // Where there is no news it is told that.
+        // On timeout the client gets a response without a topic list.
         let _ = timeout(hold, self.registry().changed().until(is_new)).await;
         timeout(TRY, async { ledger.applied().until(ledger.catalog().until_horizon().await).await }).await.ok()?;
-        // In this order: the list has everything up to there, and the version may be older than it.
+        // Read these before the list, so that the list covers `applied` and is at least as new as `version`.
         let (applied, version) = (ledger.applied().index(), self.registry().version());
         let seen_now = now(version);
         let topics = || self.registry().home().meta.topics().iter().map(|(name, entry)| listed(name, entry)).collect();
         let topics = (seen != Some(seen_now)).then(|| blocking(topics));
-        // T-2: and nothing beyond.
+        // PLACE-2: the list must not be ahead of `applied` either.
         ledger.catalog().horizon().filter(|horizon| *horizon <= applied)?;
         Some(View {
             cluster: identity.cluster,
@@ -123,25 +124,25 @@ impl Node {
             item.shard_for_visitors(self.rafts().len(), |topic| meta.is_own(topic)).is_some_and(|its| its == shard)
         };
         if items.len() > ITEMS_MAX || !items.iter().all(is_allowed) {
-            return Err(Fault::Refused("only a member of the cluster may ask for that".into()));
+            return Err(Fault::Refused("only a member of the cluster may make this request".into()));
         }
         let items = blocking(|| checked(items)).map_err(refused)?;
         let limit = self.registry().policy().topics_max;
         if items.iter().any(|item| matches!(item, Item::Create { .. })) && meta.count() >= limit {
-            return Err(Fault::Refused(format!("there are {limit} topics, and no more are allowed")));
+            return Err(Fault::Refused(format!("the cluster has reached its limit of {limit} topics")));
         }
         let command = Command {
             origin,
             at: self.registry().home().clock.now().0,
-            // Its own, which is known to be reached.
+            // Use this node's applied index, which is known to exist, and not the client's value.
             after: listed.applied().index(),
             items,
         };
         self.have_decided(shard, command, late).await.map_err(|_| Fault::NotReady)
     }
 
-    /// A partition that is served from this node's files, with its log. None of the cluster's own is: those say who may log
-    /// in, for one.
+    /// Returns a partition and its log if this node serves it from local files. Internal topics are never served,
+    /// because they contain data such as user credentials.
     fn served(&self, at: RawPlace) -> Result<(Arc<Partition>, Arc<Log>), Fault> {
         let partition = self.registry().partition(place(at)).map_err(refused)?;
         if partition.name().topic.is_internal() {
@@ -152,7 +153,8 @@ impl Node {
         if is_complete && log.remote().is_none() { Ok((partition, log)) } else { Err(Fault::NotReady) }
     }
 
-    /// How a named producer stands after everything that was acked.
+    /// Returns a named producer's state in a partition, reflecting every acknowledged write. Fails unless this node
+    /// leads.
     pub(crate) async fn standing(&self, at: RawPlace, ids: &[i64], epoch: i16) -> Result<Result<Standing, i16>, Fault> {
         let (partition, _) = blocking(|| self.served(at))?;
         if self.is_current(&partition).await {
@@ -165,13 +167,13 @@ impl Node {
     async fn read(&self, at: RawPlace, from: Offset, bytes: usize, hold: Duration) -> Portion {
         let Ok((partition, log)) = blocking(|| self.served(at)) else { return Portion::Elsewhere };
         if !hold.is_zero() {
-            // Where nothing comes it is told that.
+            // On timeout the reader gets an empty response.
             let has_more = || (log.end() > from).then_some(());
             let _ = timeout(hold, partition.news(Visibility::Committed).until(has_more)).await;
         }
         let may_say_so = match from.cmp(&log.end()) {
             Ordering::Less => true,
-            // Nothing comes to one that is cut off.
+            // A node without a quorum receives no new records, so send the reader elsewhere.
             Ordering::Equal => partition.replicated().is_some_and(|replicated| self.is_in_touch(replicated.shard)),
             Ordering::Greater => self.is_current(&partition).await,
         };
@@ -187,7 +189,7 @@ impl Node {
                 taken += fetched.len();
                 batches.push(Bytes::copy_from_slice(fetched.bytes()));
             }
-            // What was passed over here another node may have.
+            // If corrupt records were skipped, another node may still have them.
             match cursor.take_skipped().is_empty() {
                 true => Ok(Portion::Some { log: log.start()..log.end(), next: cursor.position(), batches }),
                 false => Ok(Portion::Elsewhere),
@@ -199,12 +201,13 @@ impl Node {
         }
     }
 
-    /// Who decides on a partition.
+    /// Returns the local Raft replica of the partition's shard.
     fn raft_of(&self, partition: &Partition) -> Option<&Raft> {
         self.rafts().get(partition.replicated()?.shard as usize)
     }
 
-    /// Whether this node has everything of a partition that was ever acked: it leads, and most others say so, too.
+    /// Returns whether this node has every acknowledged record of a partition: it is the leader, as confirmed by a
+    /// quorum.
     async fn is_current(&self, partition: &Partition) -> bool {
         let Some(raft) = self.raft_of(partition) else { return false };
         raft.metrics().borrow().state == ServerState::Leader

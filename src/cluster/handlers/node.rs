@@ -1,4 +1,4 @@
-//! What a node answers the others.
+//! Dispatches incoming RPCs, and handles those from other nodes: Raft, joining, snapshots and record fetches.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,22 +29,25 @@ use crate::common::types::{Offset, Timestamp};
 use crate::log::Cursor;
 use crate::log::writer::Appending;
 
-/// How long entries wait for a replica that has too much to apply. They take room on a connection that other shards need.
+/// How long an AppendEntries request waits for a replica's apply backlog to shrink. It is short because the request
+/// holds capacity on a connection that other shards share.
 const BACKLOG_WAIT: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Answers another node, or a visitor.
+    /// Handles a request from another node or a cluster client, and returns the encoded response.
     pub(crate) async fn answer(self: Arc<Self>, is_visitor: bool, request: Vec<u8>) -> Vec<u8> {
         let refuse = |reason: &str| encode(&Err::<(), Fault>(Fault::Refused(reason.into())));
-        let Some(request) = decode::<Request>(&request) else { return refuse("the request is none of this release") };
+        let Some(request) = decode::<Request>(&request) else {
+            return refuse("cannot decode the request; the sender may run an incompatible release");
+        };
         if is_visitor && !request.is_for_visitors() {
-            return refuse("only a node may ask for that"); // V-1
+            return refuse("only a node may make this request"); // CLIENT-1
         }
         if (is_visitor || matches!(request, Request::Join { .. })) && self.is_recovering() {
-            return Vec::new();
+            return Vec::new(); // RECOVERY-1
         }
         match request {
-            // Who is not ready has no answer: it is as if it were not there.
+            // A replica that is not ready sends an empty response, which the caller treats like no response.
             Request::Append { replica, request, has_majority } => {
                 self.follow(replica, request, has_majority).await.unwrap_or_default()
             }
@@ -71,7 +74,7 @@ impl Node {
             Request::Sit { seat, group, spec, arrival } => {
                 encode(&self.waiting(|| self.seats().sit(self.groups(), seat, &group, spec, arrival)).await)
             }
-            // The other nodes may have elected a coordinator that gives this member's partitions away.
+            // Without a quorum, do not respond: a new coordinator may be reassigning this member's partitions.
             Request::Call { .. } if self.leads(0) && !self.is_in_touch(0) => Vec::new(),
             Request::Call { seat, call, hold_ms } => {
                 let answering = async {
@@ -108,7 +111,7 @@ impl Node {
         }
     }
 
-    /// Takes a leader's entries, and answers once they are on the disk (S-1).
+    /// Handles an AppendEntries request, and responds once the entries are fsynced (STORE-1).
     async fn follow(
         &self,
         replica: Replica,
@@ -130,7 +133,8 @@ impl Node {
         Some(encode(&response))
     }
 
-    /// The engine keeps all that is committed in memory until it is applied, however long that takes.
+    /// Waits until the committed entries outside the log cache are applied. This is backpressure: openraft keeps every
+    /// committed entry in memory until it is applied, however long that takes.
     async fn until_backlog_is_short(&self, raft: &Raft, shard: ShardId) {
         let (old, applied) = (self.taken_up().wal.last_old(shard), self.shard(shard).ledger.applied());
         if applied.index() < old
@@ -142,7 +146,7 @@ impl Node {
 
     fn describe(&self, replica: Replica) -> Option<Outline> {
         self.replica(replica)?;
-        // One that is cut off believes that it leads.
+        // Report no leader without a quorum, because a partitioned leader still believes that it leads.
         let is_in_touch = self.is_in_touch(replica.shard);
         let (outline, partitions) = (self.own_outline(replica.shard), self.partitions_of(replica.shard));
         let offsets =
@@ -154,7 +158,7 @@ impl Node {
         let accepted = self.accept(Identity { founders, ..Identity::new(charter.clone()) });
         let accepted = accepted.map_err(|error| Fault::Refused(error.to_string()))?;
         let is_it = (accepted.cluster, accepted.node) == (charter.cluster, charter.node);
-        if is_it { Ok(()) } else { Err(Fault::Refused("this node has a place already".into())) }
+        if is_it { Ok(()) } else { Err(Fault::Refused("this node already has a different cluster or node ID".into())) }
     }
 
     async fn let_in(&self, name: String, address: String, attempt: u64) -> Result<Charter, Fault> {
@@ -176,8 +180,8 @@ impl Node {
         Ok(Charter { cluster: identity.cluster, shards: identity.shards, node })
     }
 
-    /// Whether a topic that was made by an entry of the first shard is gone. Who asks for its records is yet to hear that,
-    /// and would wait for them for ever.
+    /// Returns whether a topic created by metadata entry `made_by` has since been deleted. A node that fetches its
+    /// records has not applied the deletion yet, and would otherwise wait for them forever.
     fn was_deleted(&self, at: RawPlace, made_by: u64) -> bool {
         self.ledger()
             .is_some_and(|first| first.applied().index() >= made_by && first.catalog().name_of(place(at).0).is_none())
@@ -188,12 +192,12 @@ impl Node {
             let partition = self.registry().partition(place(at))?;
             let log = &partition.local_log();
             let mut cursor = Cursor::new(Arc::clone(log), from.max(log.start()));
-            // Once: what is appended meanwhile must not pass for a gap.
+            // Read the end once, so that records appended meanwhile are not mistaken for a gap.
             let end = log.end();
             let (mut batches, mut bytes) = (Vec::new(), 0);
             while bytes < REQUEST_BYTES {
                 let fetched = match cursor.next(until.min(end)) {
-                    // What lies before it may be just what the other one lacks.
+                    // Return the batches before the corruption, which may be all that the caller lacks.
                     Err(Error::Damaged(_)) if !batches.is_empty() => None,
                     fetched => fetched?,
                 };
@@ -206,11 +210,11 @@ impl Node {
                     bytes: fetched.bytes().to_vec().into(),
                 });
             }
-            // It was discarded meanwhile: what was not found is no gap.
+            // The replica was discarded during the read, so missing records are not a real gap.
             if log.is_superseded() {
                 return Err(Error::Closed { what: "the replica" });
             }
-            // That nothing is left up to there is an answer, too.
+            // Report explicitly that no records remain before `until`.
             if batches.is_empty() && until <= end {
                 batches.push(Batch::none_before(until));
             }
@@ -222,18 +226,18 @@ impl Node {
     fn refetch(&self, at: RawPlace, from: Offset, until: Offset) -> Result<Vec<Batch>, Fault> {
         let batches = self.fetch(at, from, until)?;
         let has_all = self.registry().partition(place(at)).is_ok_and(|partition| partition.local_log().start() <= from);
-        if has_all { Ok(batches) } else { Err(Fault::Refused(format!("the log begins behind offset {from}"))) }
+        if has_all { Ok(batches) } else { Err(Fault::Refused(format!("the log starts after offset {from}"))) }
     }
 
     async fn take_piece(&self, replica: Replica, vote: Vote, piece: Piece, from: &str) -> Installed {
-        let raft = self.replica(replica).ok_or("the shard is not here")?;
+        let raft = self.replica(replica).ok_or("this node does not run the addressed replica")?;
         let Some(whole) = self.shard(replica.shard).shipment.lock().take(piece)? else { return Ok(None) };
-        let checkpoint = decode(&whole).ok_or("the checkpoint is none of this release")?;
+        let checkpoint = decode(&whole).ok_or("cannot decode the snapshot; check the leader's release")?;
         let _writing = self.catch_up_to(replica.shard, &checkpoint, from).await.map_err(|error| error.to_string())?;
         raft.install_full_snapshot(vote, snapshot(checkpoint)).await.map(Some).map_err(|error| error.to_string())
     }
 
-    /// Fetches the records that another node's checkpoint speaks of. They are not discarded while what it gives is held.
+    /// Fetches the records that a leader's snapshot refers to. The returned guard keeps them from being discarded.
     async fn catch_up_to(
         &self,
         shard: ShardId,
@@ -249,7 +253,7 @@ impl Node {
         for point in &checkpoint.partitions {
             let at = place(point.place);
             match blocking(|| self.registry().partition(at)) {
-                // The first shard is further here.
+                // The local metadata shard is further ahead and has deleted the topic.
                 Err(Error::UnknownTopic { .. } | Error::TopicDeleted { .. }) => {}
                 partition => self.catch_up(&*partition?, at, point.end, from).await?,
             }
@@ -257,11 +261,11 @@ impl Node {
         Ok(writing)
     }
 
-    /// Takes over the records of a partition that this node misses up to `end`.
+    /// Copies a partition's missing records up to offset `end` from the node at address `from`.
     async fn catch_up(&self, partition: &Partition, at: Place, end: Offset, from: &str) -> Result<()> {
         let (at, first) = (raw(at), &self.shard(0).ledger);
         while partition.local_log().end() < end {
-            // After a start the topic may be younger than any entry that is known.
+            // After a restart, the topic may have been created by an entry that is not applied yet.
             let is_decided = first.catalog().name_of(place(at).0).is_some();
             let after =
                 first.catalog().horizon().or(is_decided.then(|| first.applied().index() + 1)).unwrap_or(u64::MAX);
@@ -286,7 +290,7 @@ impl Supplier for Node {
     fn supply(&self, partition: Arc<Partition>, place: Place, end: Offset) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             if self.is_recovering() {
-                return blocking(|| partition.skip_to(end)).is_ok();
+                return blocking(|| partition.skip_to(end)).is_ok(); // RECOVERY-4
             }
             for (_, member) in self.members().into_iter().filter(|(id, _)| !self.is(*id)) {
                 if self.catch_up(&partition, place, end, &member.address).await.is_ok() {
@@ -306,15 +310,15 @@ mod tests {
     use crate::platform::fs::Simulated;
     use crate::platform::fs::simulated::{Fault as DiskFault, FaultKind, OpKind};
 
-    /// Who had asked took that for a gap of compaction's, and counted as complete without the records.
+    /// The caller would mistake such a response for a compaction gap, and count as complete without the records.
     #[test]
-    fn a_replica_that_is_being_discarded_does_not_say_that_nothing_is_left() {
+    fn fetch_from_half_discarded_replica_fails() {
         let disk = Simulated::memory();
         let broker = Broker::builder().fs(disk.clone()).data_dir("/data").min_free_bytes(0);
         let broker = broker.cluster(Cluster::new("a", "127.0.0.1:0").insecure()).open().expect("a node");
         let orders = broker.topic("orders").create().expect("made");
         orders.producer().expect("a producer").send(Record::new("paid")).expect("sent");
-        // Until the node writes no files of its own any more.
+        // Wait until the node has finished writing its own files.
         let is_settled = || disk.read_file("/data/cluster/shard-0").is_ok();
         while !is_settled() {
             std::thread::yield_now();

@@ -44,7 +44,7 @@ impl Node {
             self.hail(heir).await.filter(|greeting| greeting.is_fit)?;
             self.is_ready(shard, heir).await.then_some(())?;
             let address = self.address_of(shard, heir)?;
-            let _held = self.shard(shard).gate.write().await; // H-1
+            let _held = self.shard(shard).gate.write().await; // TRANSFER-1
             // After this call, every proposal that passed the gate is in the log. Do not wait for them to be applied: a
             // full disk may be the reason for the transfer.
             self.rafts()[shard as usize].with_raft_state(|_| ()).await.ok()?;

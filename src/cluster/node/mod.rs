@@ -233,7 +233,7 @@ impl Node {
             // Snapshots are also triggered by log size: see `keep_log_short`.
             snapshot_policy: SnapshotPolicy::LogsSinceLast(10_000),
             max_in_snapshot_log_to_keep: 200,
-            enable_elect: identity.founders.is_empty(), // N-4
+            enable_elect: identity.founders.is_empty(), // NODE-4
             ..openraft::Config::default()
         };
         let config = Arc::new(config.validate().expect("the Raft configuration is valid"));

@@ -94,7 +94,7 @@ impl Node {
         let patience = try_with(command.weight());
         let written = async {
             let written = {
-                let _open = self.shard(shard).gate.read().await; // H-1
+                let _open = self.shard(shard).gate.read().await; // TRANSFER-1
                 raft.client_write_ff(command).await
             };
             written.ok()?.await.ok()

@@ -53,7 +53,7 @@ pub(crate) fn recover(home: &Home, known: Option<Identity>, lost: &str, cluster:
         ));
     }
     let alone = Identity { cluster, is_alone: true, founders: Vec::new(), ..known };
-    alone.write(home)?;
+    alone.write(home)?; // RECOVERY-1
     Ok(alone)
 }
 
@@ -77,7 +77,7 @@ pub(crate) fn stand_alone(home: &Home, wal: &Wal, identity: &Identity, settings:
             let items = vec![Item::Remain { node, name, address }];
             payloads.push(EntryPayload::Normal(Command { origin, at: home.clock.now().0, after: 0, items }));
             let lost = counted_on(home, wal, identity.shards)?.saturating_sub(last.map_or(0, |last| last.index));
-            payloads.extend((0..lost).map(|_| EntryPayload::Blank));
+            payloads.extend((0..lost).map(|_| EntryPayload::Blank)); // RECOVERY-3
         }
         let indexes = last.map_or(0, |last| last.index + 1)..;
         let leader = CommittedLeaderId::new(term, node);
@@ -150,6 +150,6 @@ mod tests {
         wal.append(1, [entry(0, 40), entry(1, 2)]).expect("written");
         let identity = Identity { is_alone: true, ..Identity::new(Charter { cluster: 7, shards: 2, node: 1 }) };
         stand_alone(home, &wal, &identity, &Cluster::new("a", "127.0.0.1:1")).expect("written");
-        assert!(wal.extent(0).last.is_some_and(|last| last.index >= 40), "{:?}", wal.extent(0));
+        assert!(wal.extent(0).last.is_some_and(|last| last.index >= 40), "{:?}", wal.extent(0)); // RECOVERY-3
     }
 }

@@ -1,11 +1,11 @@
-//! What a program asks of a cluster that uses it and is no member: a **visitor**. In postcard, as in
-//! [`request`](crate::cluster::protocol::node).
+//! Requests from a **cluster client**, which uses a cluster without being a member. They are encoded with postcard,
+//! like the [node messages](crate::cluster::protocol::node).
 //!
-//! - V-1: a visitor says so when it connects, and is answered nothing but this and what members of groups say. So it has no
-//!   vote, no place and no replica, nobody waits for it, and it changes nothing about the members.
-//! - V-2: what it has decided are appends and changes of topics, none of them the cluster's own. The time of a decision is
-//!   that of the node that passes it on.
-//! - V-3: what it asks for again, since an answer was lost, is done once.
+//! - CLIENT-1: a client identifies itself as such in the handshake, and may send only these requests and group member
+//!   requests. It has no vote, membership or replica, the cluster never waits for it, and it cannot change the members.
+//! - CLIENT-2: a client may propose only appends and topic changes, and none on internal topics. The command's
+//!   timestamp comes from the node that forwards it.
+//! - CLIENT-3: a proposal that is retried after a lost response is applied only once.
 
 use std::ops::Range;
 
@@ -19,31 +19,32 @@ use crate::cluster::raft::{NodeId, ShardId};
 use crate::common::config::Start;
 use crate::common::types::{Offset, TopicId, is_internal};
 
-/// The most items of one command: what came of them is remembered.
+/// The maximum number of items in a client's command. It is bounded because the results are kept for deduplication.
 pub(crate) const ITEMS_MAX: usize = 1000;
 
-/// A question. What it is answered stands beside it.
+/// A request from a cluster client. Each variant's comment names its response type.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Visit {
-    /// What is there, once the node has done everything in the first shard up to `after`? Where that is what was seen
-    /// before, the answer may take so many milliseconds. `Option<View>`: none from a node that has no cluster yet, or is
-    /// behind.
+    /// Fetches the cluster metadata, once the node has applied the metadata shard up to `after`. If the topic list is
+    /// still at version `seen`, the node may wait `hold_ms` for a change. Response: `Option<ClusterMetadata>`, which is
+    /// `None` if the node has no cluster yet or is lagging.
     Look { seen: Option<Seen>, after: u64, hold_ms: u32 },
-    /// Has a shard decide something that counts on the topics as they were at `after`.
+    /// Proposes `items` to a shard. They depend on the topic list as of metadata index `after`. Response:
     /// [`Proposed`](crate::cluster::protocol::node::Proposed).
     Propose { shard: ShardId, visitor: NodeId, number: u64, after: u64, items: Vec<Item> },
-    /// Batches from an offset on, of so many bytes, or one that is larger. Where there are none yet, the answer may take
-    /// so many milliseconds. `Portion`.
+    /// Fetches about `bytes` of batches from offset `from`, or one larger batch. If there are none yet, the node may
+    /// wait `hold_ms` for some. Response: `FetchResponse`.
     Read { place: RawPlace, from: Offset, bytes: u32, hold_ms: u32 },
-    /// Which offset is that now? `Result<Told<Offset>, Fault>`.
+    /// Resolves a start position to an offset. Response: `Result<FetchResult<Offset>, Fault>`.
     Find(RawPlace, Start),
-    /// When was the first record from there on created? `Result<Told<Option<Timestamp>>, Fault>`.
+    /// Looks up the timestamp of the first record at or after an offset. Response:
+    /// `Result<FetchResult<Option<Timestamp>>, Fault>`.
     TimeOfNext(RawPlace, Offset),
-    /// How is the cluster? `ClusterStatus`.
+    /// Fetches the status of the cluster. Response: `ClusterStatus`.
     Status,
 }
 
-/// Topics as a node had them at some time since its start.
+/// A version of the topic list. Versions are only comparable within one incarnation of one node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Seen {
     pub(crate) node: NodeId,
@@ -51,45 +52,45 @@ pub(crate) struct Seen {
     pub(crate) version: u64,
 }
 
-/// A cluster, as one node knows it.
+/// The cluster metadata that a node sends to a cluster client.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct View {
     pub(crate) cluster: u128,
     pub(crate) seen: Seen,
-    /// How far the node was in the first shard.
+    /// The node's applied index in the metadata shard.
     pub(crate) applied: u64,
-    /// Where the members are reached.
+    /// The ID and address of each member.
     pub(crate) members: Vec<(NodeId, String)>,
-    /// By shard.
+    /// The leader of each shard, indexed by shard ID.
     pub(crate) leaders: Vec<Option<NodeId>>,
-    /// Unless they are those that were seen.
+    /// The topic list, or `None` if the client already has this version.
     pub(crate) topics: Option<Vec<Listed>>,
 }
 
-/// What is next in a partition.
+/// The response to a request for a partition's next batches.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Portion {
-    /// Batches as they lie there, up to `next`.
+    /// Batches in their stored format, with the log's offset range and the offset to fetch next.
     Some { log: Range<Offset>, next: Offset, batches: Vec<Bytes> },
-    /// The log does not have the offset, and nobody else has it.
+    /// The offset is outside the log's range, given here, and no other node has it either.
     OutOfRange(Range<Offset>),
-    /// This node does not have it yet, or not whole: others may.
+    /// This node lacks the records or has a corrupt copy, so the caller should try another node.
     Elsewhere,
 }
 
 impl Item {
-    /// Whether a visitor may have it decided (V-2), and by which of so many shards. `is_own` says which topics are the
-    /// cluster's.
+    /// Returns the shard to which a cluster client may propose this item, or `None` if the item is not allowed
+    /// (CLIENT-2). `is_own` identifies internal topics.
     pub(crate) fn shard_for_visitors(&self, shards: usize, is_own: impl Fn(TopicId) -> bool) -> Option<ShardId> {
         match self {
             Self::Append { place: at, .. } | Self::Trim { place: at, .. } => {
                 let at = place(*at);
-                // Those with other names are the cluster's own.
+                // The topic name only matters for internal topics, which are excluded here.
                 (!is_own(at.0)).then(|| shard_of("", at, shards))
             }
             Self::Alter { id, .. } | Self::Delete { id, .. } => (!is_own(TopicId(*id))).then_some(0),
             Self::Create { name, .. } => (!is_internal(name)).then_some(0),
-            // Its parcels are looked at with all other batches.
+            // Its partition batches are validated later, together with all other batches.
             Self::Atomic { expected: None, .. } => Some(0),
             _ => None,
         }
@@ -101,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_visitor_has_nothing_decided_about_members_nor_in_another_shard_than_the_partitions() {
+    fn client_proposals_exclude_membership_and_internal_topics() {
         let append =
             |topic| Item::Append { place: (topic, 1), expected: None, count: 1, max_timestamp: 0, batch: Bytes::new() };
         let shard = |item: &Item| item.shard_for_visitors(4, |topic| topic == TopicId(9));

@@ -1,5 +1,5 @@
-//! What nodes ask each other, in postcard: as in [`command`](crate::cluster::raft::command), variants and fields are
-//! only ever added at the end.
+//! Node-to-node messages. They are encoded with postcard, so variants and fields may only be added at the end, as in
+//! [`command`](crate::cluster::raft::command).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -19,110 +19,112 @@ use crate::cluster::raft::command::{Command, Decided, Item, RawPlace};
 use crate::cluster::raft::{LogId, NodeId, ShardId, Types, Vote};
 use crate::common::types::Offset;
 
-/// How long one try of having something decided may take, before the leader is looked for anew.
+/// The timeout of one RPC attempt, after which the caller looks up the leader again.
 pub(crate) const TRY: Duration = Duration::from_secs(2);
 
-/// How long one try may take that carries so many bytes. A node that is gone is noticed sooner, by its silence.
+/// Returns the timeout of one RPC attempt that transfers `bytes`. The keepalive detects a dead node sooner.
 pub(crate) const fn try_with(bytes: usize) -> Duration {
-    /// 2 Mbit/s.
+    /// The slowest supported transfer rate, 2 Mbit/s.
     const BYTES_A_MILLISECOND: u64 = 256;
     TRY.saturating_add(Duration::from_millis(bytes as u64 / BYTES_A_MILLISECOND))
 }
 
-/// The same where it may be a frame full of batches.
+/// The timeout of one RPC attempt that may transfer a full 8 MiB frame.
 pub(crate) const HAUL: Duration = try_with(8 << 20);
 
-/// One node's question to another. What it answers stands beside it.
+/// An RPC request to a node. Each variant's comment names its response type.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// openraft's own, which answers itself.
+    /// Raft's AppendEntries. The response is openraft's result type, as it is for `Vote`.
     Append {
         replica: Replica,
         request: AppendEntriesRequest<Types>,
-        /// Most voters answer the leader.
+        /// True if the leader is in contact with a quorum.
         has_majority: bool,
     },
     Vote(Replica, VoteRequest<NodeId>),
-    /// How far a shard was, for a replica that is further behind than the log goes back. `Installed`.
+    /// One chunk of a Raft snapshot, for a replica that needs entries the leader has purged. Response: `Installed`.
     Install {
         replica: Replica,
         vote: Vote,
         piece: Piece,
         from: String,
     },
-    /// Has the leader of a shard decide. [`Proposed`].
+    /// Asks a shard's leader to commit a command. Response: [`Proposed`].
     Propose(ShardId, Command),
-    /// Batches of a partition, from an offset on, up to another. `Result<Vec<Batch>, Fault>`.
+    /// Fetches a partition's batches in the offset range `from..until`. Response: `Result<Vec<Batch>, Fault>`.
     Fetch {
         place: RawPlace,
         from: Offset,
         until: Offset,
-        /// The topic was made by this entry of the first shard.
+        /// A metadata log index by which the topic had been created.
         after: u64,
     },
-    /// Who are you? `Greeting`.
+    /// Asks for the node's identity and state. Response: `NodeInfo`.
     Hail(Greeting),
-    /// A cluster is founded, by these, with their names and addresses, and this is your place in it. `Result<(), Fault>`.
+    /// Gives an initial member its identity, and the names and addresses of all initial members. Response:
+    /// `Result<(), Fault>`.
     Found {
         charter: Charter,
         founders: Vec<(String, String)>,
     },
-    /// Let me in. `Result<Charter, Fault>`.
+    /// Asks to join the cluster. Response: `Result<BootstrapConfig, Fault>`.
     Join {
         name: String,
         address: String,
-        /// Drawn once: who asks again is the same node, and not the next under its name.
+        /// A random ID that stays the same across retries, to tell a retry from a new node with the same name.
         attempt: u64,
     },
-    /// Has the cluster's first shard decide something on its members, by way of any member. `Result<u64, Fault>`.
+    /// Asks any member to commit a membership item on the metadata shard. Response: `Result<u64, Fault>`.
     Decide(Item),
-    /// Makes a consumer a member of a group, under a number that it has drawn. `Result<u64, Refused>`.
+    /// Joins a consumer to a group, under a session ID that the consumer generated. Response: `Result<u64, Refused>`.
     Sit {
         seat: u64,
         group: String,
         spec: JoinSpec,
         arrival: Arrival,
     },
-    /// What that has to say. Where there is nothing to tell, the answer may take so many milliseconds.
-    /// `Result<Answer, Refused>`.
+    /// A group member's heartbeat. If there is nothing new, the coordinator may wait `hold_ms` before it responds.
+    /// Response: `Result<HeartbeatResponse, Refused>`.
     Call {
         seat: u64,
         call: Call,
         hold_ms: u32,
     },
-    /// It leaves. `()`.
+    /// Closes a member session, so that the member leaves its group. Response: `()`.
     Rise(u64),
-    /// Lead a shard, whose log goes up to `last`: its leader hands over. `Result<(), Fault>`.
+    /// Asks the target of a leadership transfer to campaign once its log reaches `last`. Response: `Result<(), Fault>`.
     Lead {
         shard: ShardId,
         last: Option<u64>,
     },
-    /// Heed no leader before this one, which is about to be elected. `()`.
+    /// Asks a voter to release its leader's lease in favour of the candidate with this vote. Response: `()`.
     LetGo(Replica, Vote),
-    /// Was this node a member, and is it none any more? `bool`.
+    /// Asks whether a node has been removed from the cluster. Response: `bool`.
     HasLeft(NodeId),
-    /// From a program that is no member.
+    /// A request from a cluster client, or from a member that has no replica of a partition.
     Visit(Visit),
-    /// Look into something, as the one who coordinates the groups. `Result<Findings, Refused>`.
+    /// An admin request for the group coordinator. Response: `Result<GroupAdminResponse, Refused>`.
     Inquire(Inquiry),
-    /// What was the last that a shard has decided by now? Most nodes are asked. `Result<u64, Fault>`.
+    /// Asks a shard's leader for its read index, confirmed by a quorum. Response: `Result<u64, Fault>`.
     Last(ShardId),
-    /// How is this replica? `Option<Outline>`, with offsets.
+    /// Asks for a replica's view of its shard, including partition offsets. Response: `Option<ShardInfo>`.
     Outline(Replica),
-    /// How does a named producer stand in a partition? Its leader says. `Result<Result<Standing, i16>, Fault>`.
+    /// Asks a partition's leader for a named producer's state. Response: `Result<Result<ProducerEntry, i16>, Fault>`.
     Standing {
         place: RawPlace,
         ids: Vec<i64>,
         epoch: i16,
     },
-    /// As `Fetch`, for a repair: refused where the log begins behind `from`, which would look like a gap of compaction's.
+    /// Fetches batches for a repair. Unlike `Fetch`, it fails if the log starts after `from`, because the missing
+    /// records would look like a compaction gap.
     Refetch {
         place: RawPlace,
         from: Offset,
         until: Offset,
     },
-    /// How far is the member with this id and name? Who asks is at `from`. [`Applied`], followed by
-    /// [`FEATURE_LEVEL`]. The first release does not send the level, and ignores it.
+    /// The ISR check: asks the member with this ID and name for its applied indexes. `from` is the sender's address.
+    /// Response: [`Applied`], followed by [`FEATURE_LEVEL`]. The first release does not send the level, and ignores it.
     Applied {
         node: NodeId,
         name: String,
@@ -131,50 +133,50 @@ pub(crate) enum Request {
 }
 
 impl Request {
-    /// Whether a program may ask that which is no member (V-1).
+    /// Returns whether a cluster client may send this request (CLIENT-1).
     pub(crate) fn is_for_visitors(&self) -> bool {
         matches!(self, Self::Visit(_) | Self::Sit { .. } | Self::Call { .. } | Self::Rise(_))
     }
 }
 
-/// A shard's replica on a node. Another node may have come to an address since, with an empty log: it must not answer for
-/// the one that was there.
+/// The replica that a request is addressed to. It includes the node ID because a new node with an empty log may have
+/// taken over the address, and must not respond in place of the old one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Replica {
     pub(crate) shard: ShardId,
     pub(crate) node: NodeId,
 }
 
-/// A shard as one node's replica knows it.
+/// The leader, members and progress of a shard, as seen by one replica.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Outline {
-    /// Who says so.
+    /// The reporting node.
     pub(crate) node: NodeId,
     pub(crate) leader: Option<NodeId>,
     pub(crate) term: u64,
     pub(crate) voters: Vec<NodeId>,
     pub(crate) learners: Vec<NodeId>,
-    /// No change of those is under way.
+    /// True if no membership change is in progress.
     pub(crate) is_settled: bool,
     pub(crate) applied: Option<LogId>,
-    /// The node serves the shard's records, and lacks none up to there.
+    /// True if the reporting node serves the shard's records and has all of them up to `applied`.
     pub(crate) is_complete: bool,
-    /// From where to where its partitions go, if that was asked for.
+    /// The offset range of each partition. Filled only in the response to `Request::DescribeShard`.
     pub(crate) offsets: Vec<(RawPlace, Range<Offset>)>,
 }
 
 impl Outline {
-    /// Whether a node has a replica.
+    /// Returns whether `node` is a voter or learner of the shard.
     pub(crate) fn has(&self, node: NodeId) -> bool {
         self.voters.contains(&node) || self.learners.contains(&node)
     }
 
-    /// Whether it is decided that a node has none.
+    /// Returns whether the shard's committed membership excludes `node`, with no change in progress.
     pub(crate) fn has_let_go(&self, node: NodeId) -> bool {
         self.is_settled && !self.has(node)
     }
 
-    /// Whether it is the leader who says so.
+    /// Returns whether the reporting node is the shard's leader.
     pub(crate) fn is_leaders(&self) -> bool {
         self.leader == Some(self.node)
     }
@@ -184,23 +186,23 @@ impl Outline {
     }
 }
 
-/// What a node says of itself before it belongs to anything.
+/// A node's description of itself, exchanged during bootstrap and before a leadership transfer.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Greeting {
     pub(crate) name: String,
     pub(crate) address: String,
-    /// With how many others it waits to found a cluster.
+    /// The node's `bootstrap_expect` setting: the number of initial members.
     pub(crate) expect: u32,
-    /// The cluster that it belongs to.
+    /// The ID of the node's cluster. `None` until the node belongs to a cluster that has completed bootstrap.
     pub(crate) cluster: Option<u128>,
     pub(crate) node: NodeId,
-    /// It can lead: it is there to stay, and its disk has room.
+    /// True if the node can be a leader: it has not failed, is not leaving, and has free disk space.
     pub(crate) is_fit: bool,
-    /// It has given a vote, or has heard of somebody who was elected.
+    /// True if the node has cast a vote or learned of an elected leader.
     pub(crate) has_voted: bool,
 }
 
-/// A cluster's first facts, and the place in it of whoever gets this.
+/// The cluster ID, shard count and node ID that a node receives when it bootstraps or joins.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Charter {
     pub(crate) cluster: u128,
@@ -208,7 +210,7 @@ pub(crate) struct Charter {
     pub(crate) node: NodeId,
 }
 
-/// A batch as it lies in a partition's log.
+/// A record batch in its stored format, with its offset range.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Batch {
     pub(crate) base: Offset,
@@ -218,41 +220,41 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
-    /// Says that nothing is left before an offset.
+    /// Returns an empty batch, which signals that no records remain before `offset`.
     pub(crate) fn none_before(offset: Offset) -> Self {
         Self { base: offset, end: offset, max_timestamp: 0, bytes: Bytes::new() }
     }
 }
 
-/// Why a node does not do what it was asked for.
+/// The reason why a node did not carry out a request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum Fault {
-    #[error("it does not lead the shard")]
+    #[error("the node is not the leader of the shard")]
     NotLeader(Option<NodeId>),
-    #[error("it is not ready")]
+    #[error("the node is not ready")]
     NotReady,
     #[error("{0}")]
     Refused(String),
 }
 
-/// What comes of a piece of a checkpoint: nothing before the last.
+/// The response to a snapshot chunk. It is `Ok(None)` for every chunk but the last.
 pub(crate) type Installed = Result<Option<SnapshotResponse<NodeId>>, String>;
 
-/// The last entry that a node has done, in each shard that it serves.
+/// The applied index of each shard that a node serves.
 pub(crate) type Applied = BTreeMap<ShardId, u64>;
 
-/// What this release can apply beyond the first one, which has level 0. Level 1: `max.compaction.lag.ms` and the
-/// timestamp limits.
+/// The level of features that this release can apply. The first release has level 0. Level 1 adds
+/// `max.compaction.lag.ms` and the timestamp limits.
 pub(crate) const FEATURE_LEVEL: u32 = 1;
 
-/// What a proposal comes to, and in which entry.
+/// The response to a proposal: the log ID of the committed entry and the results of its items.
 pub(crate) type Proposed = Result<(LogId, Decided), Fault>;
 
 pub(crate) fn encode(message: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(message).expect("memory takes whatever there is to say")
+    postcard::to_allocvec(message).expect("encoding a message into a Vec cannot fail")
 }
 
-/// Reads a message; `None` if it is none of this release.
+/// Decodes a message. Returns `None` if the bytes are not a valid `T` for this release.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     postcard::from_bytes(bytes).ok()
 }

@@ -1,21 +1,22 @@
-//! A checkpoint on its way to another node, in pieces: with many producers it is longer than a frame.
+//! Splits a Raft snapshot into chunks and reassembles it. With many producers, a snapshot exceeds the RPC frame size.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 const PIECE_BYTES: usize = 1 << 20;
 
-/// A part of it.
+/// One chunk of an encoded snapshot.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Piece {
-    /// The CRC-32 of the whole: an old leader may still be sending another.
+    /// The CRC-32 of the whole snapshot. It identifies the transfer, because an old leader may still be sending
+    /// another.
     of: u32,
     at: usize,
     bytes: Bytes,
     is_last: bool,
 }
 
-/// Cuts one up. Each piece is to be sent when the one before was taken.
+/// Splits an encoded snapshot into chunks. Send each chunk only after the previous one was accepted.
 pub(crate) fn pieces(whole: Bytes) -> impl Iterator<Item = Piece> {
     let (of, len) = (crc32fast::hash(&whole), whole.len());
     (0..len).step_by(PIECE_BYTES).map(move |at| {
@@ -24,7 +25,7 @@ pub(crate) fn pieces(whole: Bytes) -> impl Iterator<Item = Piece> {
     })
 }
 
-/// What has come of one so far.
+/// The chunks received so far of one snapshot.
 #[derive(Debug, Default)]
 pub(crate) struct Shipment {
     of: u32,
@@ -32,16 +33,16 @@ pub(crate) struct Shipment {
 }
 
 impl Shipment {
-    /// Takes a piece; with the last, gives the whole.
+    /// Adds a chunk. Returns the whole snapshot after the last chunk, and `None` before.
     ///
     /// # Errors
-    /// It is not the next: its sender has to begin anew.
+    /// The chunk is not the next one of the current snapshot. The sender has to restart the transfer.
     pub(crate) fn take(&mut self, Piece { of, at, bytes, is_last }: Piece) -> Result<Option<Vec<u8>>, &'static str> {
         if at == 0 {
             *self = Self { of, bytes: Vec::new() };
         }
         if (of, at) != (self.of, self.bytes.len()) {
-            return Err("the pieces of the checkpoint before this one are not here");
+            return Err("snapshot chunk is out of order; restart the transfer");
         }
         self.bytes.extend_from_slice(&bytes);
         Ok(is_last.then(|| std::mem::take(&mut self.bytes)))
@@ -53,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_of_two_checkpoints_are_not_mixed() {
+    fn chunks_of_two_snapshots_are_not_mixed() {
         let [old, new] = [1, 2].map(|byte| vec![byte; 2 * PIECE_BYTES]);
         let (mut shipment, mut taken) = (Shipment::default(), Vec::new());
         for (old, new) in pieces(old.into()).zip(pieces(new.clone().into())) {

@@ -1,11 +1,11 @@
-//! How far a shard is on a node, and news of it.
+//! A monotonic log index that tasks can wait on.
 //!
-//! Not a `tokio::sync::watch`: that wakes those who wait in an order of chance, and no simulated run could be repeated.
+//! It does not use `tokio::sync::watch`, whose random wake-up order would make simulations non-deterministic.
 
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::ring::Notify;
 
-/// The index of the last entry that was done.
+/// A Raft log index that only increases and can be awaited, typically a shard's last applied index.
 #[derive(Debug)]
 pub(crate) struct Progress {
     index: AtomicU64,
@@ -18,18 +18,18 @@ impl Progress {
     }
 
     pub(crate) fn index(&self) -> u64 {
-        // Acquire: pairs with the Release in `advance`, so that what the entry has done is seen.
+        // Acquire: pairs with the Release in `advance`, so that the effects of the applied entry are visible.
         self.index.load(Ordering::Acquire)
     }
 
-    /// It never goes back.
+    /// Raises the index to `index`, unless it is already higher, and wakes the waiters.
     pub(crate) fn advance(&self, index: u64) {
         // Release: pairs with the Acquire in `index`.
         self.index.fetch_max(index, Ordering::Release);
         self.news.notify_all();
     }
 
-    /// Waits until an entry is done.
+    /// Waits until the index is at least `index`.
     pub(crate) async fn until(&self, index: u64) {
         self.news.until(|| (self.index() >= index).then_some(())).await;
     }

@@ -1,13 +1,14 @@
-//! The topics, as the first shard has decided on them up to the entry that it is at.
+//! The topic catalog: the topics as of the metadata shard's applied index.
 //!
-//! The broker's own list may be ahead of that: it is on the disk with each change, and after a start the shard goes through
-//! its entries once more. A node that catches up has the topics of a checkpoint before the rest of it, too.
+//! The broker's own topic list may be ahead of the catalog. The list is persisted with each change, while the shard
+//! replays its log after a restart. A node that installs a snapshot also creates the snapshot's topics first.
 //!
-//! - T-1: what comes of a change follows from the catalog alone (M-1). The list follows, unless it is further already.
-//! - T-2: who sends to a topic of the list names an entry by which it was made. A replica that is not so far would refuse
-//!   records that the others take.
-//! - T-3: the checkpoint of another shard names an entry by which the topics were deleted that it has forgotten. Before that
-//!   entry their later records would get other offsets.
+//! - PLACE-1: the result of a topic change depends only on the catalog (SM-1). The broker's list follows, unless it is
+//!   already ahead.
+//! - PLACE-2: a command for a listed topic names a metadata index by which the topic was created. A replica that had
+//!   not reached that index would reject records that the others accept.
+//! - PLACE-3: a snapshot of another shard names a metadata index by which the topics that it omits were deleted. Before
+//!   that index, later records of those topics would get different offsets.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,20 +26,21 @@ use crate::platform::sync::plain::Mutex;
 
 type Topics = BTreeMap<TopicName, Entry>;
 
-/// Which topics there are. Its [ledger](crate::cluster::raft::state_machine::Ledger) changes it, one entry after the other.
+/// The replicated list of topics. The metadata shard's [state](crate::cluster::raft::state_machine::ShardState) updates
+/// it one entry at a time.
 pub(crate) struct Catalog {
     registry: Arc<Registry>,
-    /// Guards only itself.
+    /// The topics by name. The lock guards only this field.
     topics: Mutex<Topics>,
-    /// The broker's list has the partitions that there were after this entry; 0 while none is known.
+    /// A metadata index that covers every partition in the broker's topic list, or 0 while none is known.
     horizon: Progress,
 }
 
 impl Catalog {
-    /// As it was at a checkpoint.
+    /// Restores the catalog from a snapshot of the metadata shard.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] for settings of a newer release.
+    /// [`Error::InvalidConfig`] if a topic has settings of a newer release.
     pub(crate) fn open(registry: &Arc<Registry>, checkpoint: &Checkpoint) -> Result<Self> {
         let topics = Mutex::new(topics_of(checkpoint)?);
         let catalog = Self { registry: Arc::clone(registry), topics, horizon: Progress::new(0) };
@@ -46,25 +48,25 @@ impl Catalog {
         Ok(catalog)
     }
 
-    /// An entry that the broker's list is not ahead of (T-2, T-3), if one is known yet.
+    /// Returns a metadata index that the broker's topic list is not ahead of (PLACE-2, PLACE-3), if one is known yet.
     pub(crate) fn horizon(&self) -> Option<u64> {
         Some(self.horizon.index()).filter(|index| *index > 0)
     }
 
-    /// Waits until one is.
+    /// Waits until [`horizon`](Self::horizon) is known, and returns it.
     pub(crate) async fn until_horizon(&self) -> u64 {
         self.horizon.until(1).await;
         self.horizon.index()
     }
 
-    /// An entry is about to be done that may change the list.
+    /// Advances the horizon before the entry at `index`, which may change the topic list, is applied.
     pub(crate) fn note_coming(&self, index: u64) {
         if self.horizon().is_some() {
             self.horizon.advance(index);
         }
     }
 
-    /// An entry is done: the list may be ahead no more.
+    /// Sets the first horizon, if the entry at `index` has brought the catalog level with the broker's topic list.
     pub(crate) fn note_done(&self, index: u64) {
         let is_decided = |(name, listed): &(TopicName, Entry)| {
             self.find(name, listed.id).is_some_and(|config| config.partitions >= listed.config.partitions)
@@ -86,7 +88,7 @@ impl Catalog {
         self.topics.lock().get(name).filter(|entry| entry.id == id).map(|entry| Arc::clone(&entry.config))
     }
 
-    /// Does what was decided (T-1). Whether it is done: not where another change came first that this one did not know of.
+    /// Applies a committed change (PLACE-1). Returns `false` if a concurrent change was committed first.
     ///
     /// # Errors
     /// As [`Registry::apply`]; [`Error::InvalidConfig`].
@@ -126,15 +128,12 @@ impl Catalog {
         Ok(true)
     }
 
-    /// For a checkpoint.
+    /// Returns all topics in the form stored in a snapshot.
     pub(crate) fn listed(&self) -> Vec<Listed> {
         self.topics.lock().iter().map(|(name, entry)| listed(name, entry)).collect()
     }
 
-    /// Has the broker list the topics of another node's checkpoint, and no others.
-    ///
-    /// # Errors
-    /// As [`Registry::apply`].
+    /// Makes the broker's topic list match that of another node's snapshot, by creating, altering and deleting topics.
     pub(crate) fn list_ahead(&self, checkpoint: &Checkpoint) -> Result<()> {
         let topics = topics_of(checkpoint)?;
         self.horizon.advance(checkpoint.index());
@@ -151,14 +150,15 @@ impl Catalog {
         Ok(())
     }
 
-    /// Takes the broker's list for decided: the entries that it is ahead by will never come.
+    /// Replaces the catalog with the broker's topic list, when the entries that the list is ahead by will never be
+    /// applied.
     pub(crate) fn adopt_list(&self) {
         let topics = self.registry.home().meta.topics().into_iter().collect();
         *self.topics.lock() = topics;
     }
 }
 
-/// A topic as it is written, and told to others.
+/// Converts a topic to the form stored in snapshots and sent to cluster clients.
 pub(crate) fn listed(name: &TopicName, entry: &Entry) -> Listed {
     Listed { name: name.to_string(), id: entry.id.0, config: settings(&entry.config) }
 }
@@ -176,7 +176,7 @@ mod tests {
     use crate::broker::Broker;
 
     #[test]
-    fn after_a_start_the_same_comes_of_each_entry_and_nobody_sends_to_a_topic_before_its_own() {
+    fn replay_gives_same_results_and_delays_horizon() {
         let (broker, name) = (Broker::in_memory().expect("opened"), || TopicName::new("orders").expect("a name"));
         let create = |id| Change::Create { name: name(), id: TopicId(id), config: Arc::default() };
         let entries = [create(1), create(2), Change::Delete { name: name(), id: TopicId(1) }, create(3)];

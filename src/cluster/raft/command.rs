@@ -1,7 +1,7 @@
-//! What a shard decides: its log's entries, and what came of each.
+//! The commands in a shard's Raft log, and the results of applying them.
 //!
-//! On the disk and between nodes they are written with postcard, where a variant is its number. So variants and fields
-//! are only ever added at the end, and a node that meets one that it does not know stops rather than guesses (F-29).
+//! They are stored and sent in postcard, which encodes a variant by its index. Variants and fields may therefore only
+//! be added at the end, and a node that meets an unknown one stops instead of guessing (F-29).
 
 use std::sync::Arc;
 
@@ -16,23 +16,23 @@ use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
 use crate::common::types::{InvalidName, Offset, TopicId, TopicName, TopicPartition};
 
-/// One decision: some things that are done in this order. Each may be refused by itself.
+/// The payload of one Raft entry: items that are applied in order, and that succeed or fail independently.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Command {
     pub(crate) origin: Origin,
-    /// When it was asked for, by the clock of who did, in milliseconds since 1970.
+    /// The time of the proposal by the proposing node's clock, in milliseconds since the Unix epoch.
     pub(crate) at: i64,
-    /// It counts on everything up to here in the first shard: on its topics being there.
+    /// The metadata shard index that must be applied before this command, so that its topics exist.
     pub(crate) after: u64,
     pub(crate) items: Vec<Item>,
 }
 
-/// Who has asked, and for the how manieth time: so that what is asked for again after an answer was lost is done once.
+/// The unique ID of a command. A command that is retried after a lost response keeps its ID, and is applied only once.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(crate) struct Origin {
-    /// Or a visitor's number, which has the highest bit and was drawn.
+    /// The proposing node's ID, or a cluster client's random ID, which has the highest bit set.
     pub(crate) node: NodeId,
-    /// Higher whenever the node has started.
+    /// The node's incarnation, which increases at each start.
     pub(crate) incarnation: u64,
     pub(crate) number: u64,
 }
@@ -40,16 +40,16 @@ pub(crate) struct Origin {
 impl Origin {
     pub(crate) const VISITOR: NodeId = 1 << 63;
 
-    /// Whether a program has asked that is no member.
+    /// Returns whether the command came from a cluster client.
     pub(crate) fn is_visitor(self) -> bool {
         self.node & Self::VISITOR != 0
     }
 }
 
-/// One thing to be done.
+/// One operation in a command. Applying it yields a `u64`, whose meaning depends on the variant.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Item {
-    /// Gives the batch's first offset.
+    /// Appends a record batch. Yields the batch's base offset.
     Append {
         place: RawPlace,
         expected: Option<Offset>,
@@ -57,7 +57,7 @@ pub(crate) enum Item {
         max_timestamp: i64,
         batch: Bytes,
     },
-    /// This and the next four give 1, or 0 where another change came first.
+    /// Creates a topic. Like `Alter`, `Delete`, `Trim` and `RaiseEpoch`, it yields 1, or 0 if a concurrent change won.
     Create {
         name: String,
         id: u128,
@@ -82,70 +82,73 @@ pub(crate) enum Item {
         producer_id: i64,
         epoch: i16,
     },
-    /// The first members of all, by name and address; their ids are 1, 2 and so on. It counts once.
+    /// Registers the initial members by name and address, with IDs 1, 2 and so on. Only the first such item has an
+    /// effect.
     Found {
         members: Vec<(String, String)>,
     },
-    /// Lets a node in; gives its id.
+    /// Reserves an ID for a joining node. Yields the ID.
     Enrol {
         name: String,
         address: String,
         attempt: u64,
     },
-    /// It has come: from now on it is a member, in place of one that had its name.
+    /// Makes a registered node a member. An existing member with the same name is marked as leaving.
     Come {
         node: NodeId,
     },
-    /// Has a member give up its shards, and then go. Gives 0 where it is none, or the last that stays.
+    /// Marks a member as leaving, so that its shards move away. Yields 0 if it is not a member or is the last remaining
+    /// one.
     Dismiss {
         node: NodeId,
     },
-    /// It has.
+    /// Removes a leaving member that no longer has any replicas.
     Forget {
         node: NodeId,
     },
-    /// Says where a member can be reached, by its peers and by Kafka's clients.
+    /// Updates the addresses at which other nodes and Kafka clients reach a member.
     Announce {
         node: NodeId,
         address: String,
         clients: Option<(String, u16)>,
     },
-    /// All members but this one are lost.
+    /// Makes this node the only member, during an unsafe recovery.
     Remain {
         node: NodeId,
         name: String,
         address: String,
     },
-    /// Lets a producer write in a transaction until a marker comes. Gives 1.
+    /// Allows a producer to write transactional batches to a partition until the next marker. Yields 1.
     Admit {
         place: RawPlace,
         producer_id: i64,
         epoch: i16,
         coordinator: i32,
     },
-    /// Says where the shards are to be. Gives 1.
+    /// Sets the target placement of all shards. Yields 1.
     Place(Placement),
-    /// Appends all parcels, or none if the first would not lie at `expected`. Gives `expected`, or 0.
+    /// Appends all partition batches, or none if the first would not start at `expected`. Yields `expected`, or 0.
     Atomic {
         expected: Option<Offset>,
         parcels: Vec<Parcel>,
     },
 }
 
-/// A topic's id, and a partition of it.
+/// A topic ID and partition number in serialized form.
 pub(crate) type RawPlace = (u128, u32);
 
-/// A topic's settings by name, as [`TopicConfig::entries`] gives them.
+/// A topic's settings as name and value pairs, as returned by [`TopicConfig::entries`].
 pub(crate) type Settings = Vec<(String, String)>;
 
-/// What came of the items of a command, by their order.
+/// The results of a command's items, in item order.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Decided(pub(crate) Vec<Result<u64, Refusal>>);
 
-/// Why something was not done: the same on all nodes. The words for people are [`Error`]'s.
+/// A deterministic rejection of an item, which is identical on every node. It is converted to an [`Error`] for the
+/// caller.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Refusal {
-    /// What was asked for later has been done already.
+    /// A later command from the same sender has already been applied.
     Overtaken,
     UnknownTopic {
         topic: String,
@@ -189,12 +192,12 @@ pub(crate) enum Refusal {
     },
 }
 
-/// A place, as it is written.
+/// Converts a partition key to its serialized form.
 pub(crate) fn raw((topic, partition): Place) -> RawPlace {
     (topic.0, partition)
 }
 
-/// The place that was meant.
+/// Converts a serialized partition key back to the typed form.
 pub(crate) fn place((topic, partition): RawPlace) -> Place {
     (TopicId(topic), partition)
 }
@@ -217,14 +220,14 @@ pub(crate) fn config(settings: &Settings) -> Result<Arc<TopicConfig>> {
 }
 
 impl Command {
-    /// How many bytes it takes, roughly.
+    /// Returns the approximate encoded size of the command, in bytes.
     pub(crate) fn weight(&self) -> usize {
         self.items.iter().map(Item::weight).sum()
     }
 }
 
 impl Item {
-    /// How many bytes it takes, roughly.
+    /// Returns the approximate encoded size of the item, in bytes.
     pub(crate) fn weight(&self) -> usize {
         const SMALL: usize = 64;
         match self {
@@ -234,12 +237,12 @@ impl Item {
         }
     }
 
-    /// Whether it is no more than a short copy into the page cache.
+    /// Returns whether applying the item is only a small copy into the page cache, which may run on an async thread.
     pub(crate) fn is_quick(&self) -> bool {
         matches!(self, Self::Append { batch, .. } if batch.len() <= 64 << 10)
     }
 
-    /// The partitions that must be here with all that was done to them before.
+    /// Returns the partitions that must have all their earlier records locally before the item is applied.
     pub(crate) fn needs(&self) -> Vec<Place> {
         match self {
             Self::Append { place: at, .. }
@@ -253,10 +256,11 @@ impl Item {
         }
     }
 
-    /// The change that it asks for, if it is one that a [`Registry`](crate::broker::topic::registry::Registry) does.
+    /// Converts the item to a control command for the [`Registry`](crate::broker::topic::registry::Registry). Returns
+    /// `None` for other kinds of item.
     ///
     /// # Errors
-    /// [`Error::InvalidName`] or [`Error::InvalidConfig`] if it comes from a newer release.
+    /// [`Error::InvalidName`] or [`Error::InvalidConfig`] if the item comes from a newer release.
     pub(crate) fn change(&self) -> Result<Option<Change>> {
         Ok(Some(match self {
             Self::Create { name, id, config: settings } => {
@@ -303,10 +307,10 @@ impl From<Change> for Item {
 }
 
 impl Refusal {
-    /// What an error says to all nodes.
+    /// Converts an error that every node gets when it applies the same item.
     ///
     /// # Errors
-    /// It back, if it is this node's alone: its disk is full, say. Others have done what this one could not.
+    /// Returns `error` unchanged if it is local to this node, such as a full disk. Other nodes have applied the item.
     pub(crate) fn of(error: Error) -> Result<Self, Error> {
         let named = |partition: TopicPartition| (partition.topic.to_string(), partition.partition);
         Ok(match error {
@@ -345,7 +349,7 @@ impl Refusal {
         let named =
             |(topic, partition): (String, u32)| TopicName::new(&topic).map(|topic| TopicPartition { topic, partition });
         Ok(match self {
-            Self::Overtaken => Error::Closed { what: "the broker that has asked" },
+            Self::Overtaken => Error::Closed { what: "the broker that sent the request" },
             Self::UnknownTopic { topic } => Error::UnknownTopic { topic },
             Self::TopicExists { topic } => Error::TopicExists { topic },
             Self::TopicDeleted { topic } => Error::TopicDeleted { topic },
@@ -373,7 +377,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_segments_reach_new_nodes_unchanged_and_older_nodes_in_a_form_that_they_accept() {
+    fn segment_bytes_is_encoded_compatibly_for_older_nodes() {
         for (segment_bytes, max_message_bytes) in [(1 << 20, 1 << 20), (5_000_001, 1024), (64 << 20, 100_000_000)] {
             let real = TopicConfig { segment_bytes, max_message_bytes, ..TopicConfig::default() };
             assert_eq!(*config(&settings(&real)).expect("known settings"), real);

@@ -6,30 +6,31 @@ use std::time::Duration;
 use crate::cluster::raft::runtime::blocking;
 use crate::common::error::{Error, Result};
 
-/// How long to wait before a full disk is tried again.
+/// The delay before a write to a full disk is retried.
 const FULL_PAUSE: Duration = Duration::from_millis(500);
 
-/// What is to be written on a disk that may be full: a node that finds no space is a slow one, and goes on when there is
-/// room. The others need not wait for it.
+/// A retry loop for writes to a disk that may be full. A node without free space behaves like a slow node and resumes
+/// when space is freed; the other nodes need not wait for it.
 #[derive(Debug, Default)]
 pub(crate) struct Space {
-    /// Whoever waits has a clone.
+    /// A count of the waiting writers, each of which holds a clone.
     waiting: Arc<()>,
 }
 
 impl Space {
-    /// Does what needs space, and waits while there is none.
+    /// Runs the blocking operation `work`, and retries it for as long as it fails because the disk is full.
     ///
     /// # Errors
-    /// Those of `work` but for a full disk.
+    /// Any other error of `work`.
     pub(crate) async fn until_there<R>(&self, work: impl Fn() -> Result<R>) -> Result<R> {
         self.until_there_in_line(|| blocking(&work)).await
     }
 
-    /// The same for what only copies into the page cache: to hand the other tasks to another thread would take longer.
+    /// Runs `work` directly on the async thread, and retries it while the disk is full. Use this for work that only
+    /// copies into the page cache, which is faster than moving the other tasks to another thread.
     ///
     /// # Errors
-    /// As [`until_there`](Self::until_there).
+    /// As [`retry`](Self::retry).
     pub(crate) async fn until_there_in_line<R>(&self, work: impl Fn() -> Result<R>) -> Result<R> {
         let first = work();
         if !first.as_ref().is_err_and(Error::is_full) {
@@ -45,7 +46,7 @@ impl Space {
         }
     }
 
-    /// Whether somebody waits for it.
+    /// Returns whether any write is waiting for free disk space.
     pub(crate) fn is_short(&self) -> bool {
         Arc::strong_count(&self.waiting) > 1
     }

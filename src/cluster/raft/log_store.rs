@@ -1,16 +1,18 @@
-//! The log of one shard, as openraft wants it.
+//! openraft's log storage interface for one shard, on top of the node's shared WAL.
 //!
-//! The engine does nothing else in a shard until it is told that entries are on the disk: a leader would sync, and only then
-//! send. So of commands it is told that at once, and the leader's sync runs beside those of its followers (Ongaro,
-//! *Consensus: Bridging Theory and Practice*, 10.2.1). What the engine concludes from it has no effect until it is true:
+//! openraft does nothing else in a shard until an append is reported as durable, so a leader would fsync first and
+//! replicate afterwards. This store therefore reports commands as durable immediately, and the leader's fsync runs in
+//! parallel with those of its followers (Ongaro, *Consensus: Bridging Theory and Practice*, 10.2.1). These rules keep
+//! the early report from having any effect before it is true:
 //!
-//! - S-1: a follower answers when what it confirms is on its disk.
-//! - S-2: a leader applies a commit, and tells followers of it, when it has the entry on its own disk.
-//! - S-3: votes, memberships and a leader's first entry are synced before the engine goes on, and with them all before.
-//! - S-4: a leader that restarts has to be elected anew. It may have lost entries that others have, and must not write
-//!   different ones under the same term.
+//! - STORE-1: a follower responds only after the entries that it acknowledges are fsynced.
+//! - STORE-2: a leader applies a committed entry, and reports the commit to followers, only after its own fsync.
+//! - STORE-3: votes, memberships and a leader's first entry are fsynced, with everything before them, before openraft
+//!   continues.
+//! - STORE-4: a leader that restarts must be elected again. It may have lost entries that others have, and must not
+//!   write different ones in the same term.
 
-#![allow(clippy::result_large_err, reason = "the error is openraft's, and comes once")]
+#![allow(clippy::result_large_err, reason = "the error type is openraft's, and is returned at most once")]
 
 use std::fmt::Debug;
 use std::ops::{Bound, RangeBounds};
@@ -24,16 +26,16 @@ use crate::cluster::raft::wal::{Extent, Wal};
 use crate::cluster::raft::{Entry, LogId, NodeId, ShardId, StorageError, Types, Vote};
 use crate::common::error::Error;
 
-/// The most that one request to a replica carries, but for an entry that is larger.
+/// The size limit of one replication request. A single larger entry is sent alone.
 pub(crate) const REQUEST_BYTES: usize = 1 << 20;
 
-/// A shard's part of the node's log.
+/// One shard's view of the node's shared Raft log.
 #[derive(Clone, Debug)]
 pub(crate) struct ShardLog {
     pub(crate) wal: Arc<Wal>,
     pub(crate) shard: ShardId,
     pub(crate) node: NodeId,
-    /// How far the shard's checkpoint on the disk is, where there are any.
+    /// The index of the shard's last persisted snapshot. `None` in tests that have no snapshots.
     pub(crate) noted: Option<Arc<Progress>>,
 }
 
@@ -89,8 +91,8 @@ impl RaftLogStorage<Types> for ShardLog {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        // The engine would have a node lead on that led before, in the same term: as far as its checkpoint, and without the
-        // entry that says what was decided since. So it has to be elected anew (S-4).
+        // openraft would let a former leader resume in the same term, with only its snapshot applied and without a new
+        // entry that establishes what was committed since. Clear the flag to force an election (STORE-4).
         let as_candidate =
             |vote: Vote| Vote { committed: vote.committed && vote.leader_id.node_id != self.node, ..vote };
         Ok(self.wal.vote(self.shard).map(as_candidate))
@@ -105,13 +107,14 @@ impl RaftLogStorage<Types> for ShardLog {
         let (Self { wal, shard, .. }, each) = (&*self, || entries.iter().cloned());
         written(match entries.iter().all(|entry| matches!(entry.payload, EntryPayload::Normal(_))) {
             true => wal.space().until_there_in_line(|| wal.submit(*shard, each())).await,
-            false => wal.space().until_there(|| wal.append(*shard, each())).await, // S-3
+            false => wal.space().until_there(|| wal.append(*shard, each())).await, // STORE-3
         })?;
         callback.log_io_completed(Ok(()));
         Ok(())
     }
 
-    /// Called before anything is applied (S-2). Nothing is saved: after a restart the leader says how far that was.
+    /// Waits for the leader's own fsync before openraft applies entries (STORE-2). The commit index is not persisted,
+    /// because the leader reports it again after a restart.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         let own = committed.filter(|id| id.leader_id.node_id == self.node && !seeded_bug!("cluster_leader_not_synced"));
         let Some(own) = own else { return Ok(()) };
@@ -123,7 +126,8 @@ impl RaftLogStorage<Types> for ShardLog {
     }
 
     async fn purge(&mut self, last: LogId) -> Result<(), StorageError> {
-        // The engine does not wait until a checkpoint that has come is installed: without it, these are needed.
+        // openraft purges without waiting for a received snapshot to be installed, but the entries are needed until
+        // then.
         if let Some(noted) = &self.noted {
             noted.until(last.index).await;
         }

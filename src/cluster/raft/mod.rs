@@ -1,8 +1,13 @@
-//! The engine under the cluster: openraft, with our log under it and our partitions on top.
+//! The Raft layer: openraft, with Headwater's log as its storage and the partitions as its state machine.
 //!
-//! A **shard** is one group of replicas that decide together. Each decision is an [entry](command::Command) in the
-//! shard's log, which lies in the node's [`Wal`](wal::Wal) with those of the other shards; once most have it on the disk
-//! it is [done](state_machine::Machine) by each. No type of openraft is known outside of `network`.
+//! A **shard** is one Raft group. Its [commands](command::Command) are stored in the node's [`Wal`](wal::Wal), which
+//! all shards share. Once a quorum has fsynced a command, each replica's [state machine](state_machine::StateMachine)
+//! applies it. No openraft type is used outside `cluster`.
+//!
+//! - `wal` and `log_store`: the shared log, and openraft's per-shard view of it.
+//! - `command`, `state_machine` and `snapshot`: the entries, how they are applied, and the resulting state.
+//! - `catalog` and `placement`: the topic list and replica assignment, which the metadata shard holds.
+//! - `runtime`, `applied_index` and `disk_full`: a seedable runtime, an awaitable index and retries on a full disk.
 
 pub(crate) mod runtime;
 pub(crate) mod disk_full;
@@ -23,14 +28,14 @@ use crate::cluster::raft::command::{Command, Decided};
 use crate::cluster::raft::runtime::Runtime;
 use crate::cluster::raft::snapshot::Checkpoint;
 
-/// One of the groups that decide, counted from 0. The first also keeps the lists of topics and members.
+/// The number of a shard (Raft group), from 0. Shard 0, the metadata shard, also holds the topic and member lists.
 pub(crate) type ShardId = u32;
 
-/// A node of the cluster. No other node ever has the same.
+/// The ID of a cluster node. IDs are never reused.
 pub(crate) type NodeId = u64;
 
 openraft::declare_raft_types!(
-    /// What openraft is to work with.
+    /// The type configuration for openraft.
     pub(crate) Types:
         D = Command,
         R = Decided,

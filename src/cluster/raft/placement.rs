@@ -1,7 +1,7 @@
-//! Which members vote in which shard, and which of them leads.
+//! Replica assignment: the voters and preferred leader of each shard, and the shard of each partition.
 //!
-//! The first shard's leader works it out from the last one and has it decided, so that nodes of different releases need not
-//! agree on how. The leader of each shard then brings its replicas there.
+//! The metadata shard's leader computes each placement from the previous one and commits it, so nodes of different
+//! releases need not agree on the algorithm. Each shard's leader then moves its replicas to match.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,22 +10,22 @@ use crate::broker::topic::metadata::Meta;
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::common::types::{TopicName, is_internal};
 
-/// Where the shards are to be.
+/// The target assignment of shard replicas to nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Placement {
-    /// Voters of a shard, where there are as many members; 0 until the first placement.
+    /// The number of voters per shard, if there are enough members. 0 until the first placement.
     pub(crate) replication_factor: u32,
-    /// By shard, the preferred leader first. Empty until the first placement.
+    /// The voters of each shard, indexed by shard ID, preferred leader first. Empty until the first placement.
     pub(crate) voters: Vec<Vec<NodeId>>,
 }
 
 impl Placement {
-    /// The voters of a shard, the preferred leader first.
+    /// Returns the voters assigned to a shard, preferred leader first.
     pub(crate) fn of(&self, shard: ShardId) -> &[NodeId] {
         self.voters.get(shard as usize).map_or(&[], Vec::as_slice)
     }
 
-    /// Spreads `shards` evenly over `members`, of which there is one at least, and moves few replicas for it.
+    /// Balances `shards` shards over `members`, moving few replicas. `members` must not be empty.
     pub(crate) fn spread(&mut self, members: &[NodeId], shards: usize) {
         for shard in self.voters.len()..shards {
             self.voters.push(vec![members[shard % members.len()]]);
@@ -42,7 +42,8 @@ impl Placement {
         while self.move_leader().is_some() {}
     }
 
-    /// Moves a replica from the member that has most to the one that has fewest, if that makes it more even.
+    /// Moves one replica from the most loaded member to the least loaded. Returns `None` if that would not improve
+    /// balance.
     fn move_replica(&mut self, members: &[NodeId]) -> Option<()> {
         let from = *members.iter().max_by_key(|member| self.load(**member))?;
         let to = *members.iter().min_by_key(|member| self.load(**member))?;
@@ -52,7 +53,7 @@ impl Placement {
         Some(())
     }
 
-    /// Has another voter lead a shard, if that makes it more even.
+    /// Changes the preferred leader of one shard. Returns `None` if no such change improves the leader balance.
     fn move_leader(&mut self) -> Option<()> {
         let leads = |member: NodeId| self.voters.iter().filter(|voters| voters[0] == member).count();
         let (shard, heir) = self.voters.iter().enumerate().rev().find_map(|(shard, voters)| {
@@ -63,22 +64,22 @@ impl Placement {
         Some(())
     }
 
-    /// How many shards a member has beside the first, of which all have a copy.
+    /// Returns the number of shards assigned to a member, excluding the metadata shard, which every member stores.
     fn load(&self, member: NodeId) -> usize {
         self.voters.iter().skip(1).filter(|voters| voters.contains(&member)).count()
     }
 }
 
-/// Which of so many shards decides on a partition.
+/// Returns the shard that replicates a partition, in a cluster with `shards` shards.
 pub(crate) fn shard_of(topic: &str, (id, partition): Place, shards: usize) -> ShardId {
     if is_internal(topic) || id.is_in_first_shard() {
         return 0;
     }
-    // The id is drawn, so its lowest bits are as good as any hash; a topic's partitions go to one after the other.
+    // Topic IDs are random, so the low bits serve as a hash. A topic's partitions go to the shards round-robin.
     ((id.0 as u64).wrapping_add(u64::from(partition)) % shards.max(1) as u64) as ShardId
 }
 
-/// The partitions that one of so many shards decides on, with the names of their topics.
+/// Returns the partitions that belong to `shard`, with the names of their topics.
 pub(crate) fn places_in(meta: &Meta, shard: ShardId, shards: usize) -> impl Iterator<Item = (TopicName, Place)> {
     let all = meta.topics().into_iter().flat_map(|(name, entry)| {
         (0..entry.config.partitions).map(move |partition| (name.clone(), (entry.id, partition)))
@@ -101,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_joins_gets_its_share_and_nothing_else_moves() {
+    fn joining_member_gets_its_share_and_nothing_else_moves() {
         let before = placed(&[1, 2, 3, 4], 11);
         let mut after = before.clone();
         after.spread(&[1, 2, 3, 4, 5], 11);
@@ -114,7 +115,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whoever_comes_and_goes_shards_have_their_voters_evenly_and_stay_there(
+        fn placement_stays_balanced_and_stable_as_members_change(
             shards in 1..20_usize,
             times in prop::collection::vec(prop::collection::btree_set(1..10_u64, 1..9), 1..6),
         ) {

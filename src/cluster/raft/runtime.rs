@@ -1,4 +1,4 @@
-//! Tasks, timers and dice for openraft: tokio's, and dice that fall by a seed where a simulation wants that.
+//! openraft's async runtime: tokio's tasks and timers, with an RNG that simulations can seed.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -10,7 +10,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::common::error::Result;
 
-/// Tokio, but for the dice.
+/// An openraft runtime that delegates to tokio, except for the RNG.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Runtime;
 
@@ -67,16 +67,16 @@ impl AsyncRuntime for Runtime {
 }
 
 thread_local! {
-    /// What the next throw follows from; `None`: nobody can know.
+    /// The state of this thread's seeded RNG. `None` selects the thread's default, unseeded RNG.
     static SEED: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// Has all dice that are thrown in this thread follow from `seed`.
+/// Seeds this thread's RNG, so that election timeouts and simulated fsync times are reproducible.
 pub(crate) fn load_dice(seed: u64) {
     SEED.set(Some(seed));
 }
 
-/// Random numbers, for the moments at which elections begin.
+/// The RNG for election timeouts. It is deterministic if the current thread has been seeded.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Dice;
 
@@ -107,14 +107,14 @@ impl RngCore for Dice {
     }
 }
 
-/// How long a simulated disk takes to sync: now and then longer than a round trip, so that the power can go while
-/// other nodes are further than this one.
+/// Returns a random duration for a simulated fsync. It is sometimes longer than a round trip, so that a power failure
+/// can hit while other nodes are ahead of this one.
 pub(crate) fn simulated_sync_time() -> Duration {
     let millis_max = if Dice.next_u64().is_multiple_of(4) { 200 } else { 5 };
     Duration::from_millis(Dice.next_u64() % millis_max)
 }
 
-/// Does what may wait for the disk, in a way that holds up no other task where there are threads for them.
+/// Runs blocking work such as disk I/O. On a multi-threaded runtime, other tasks move to another thread meanwhile.
 pub(crate) fn blocking<R>(work: impl FnOnce() -> R) -> R {
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),

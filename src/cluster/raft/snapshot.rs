@@ -1,10 +1,10 @@
-//! How far a shard was when everything up to some entry was done: the file from which a node goes on after a restart,
-//! and what a replica is told that has fallen too far behind.
+//! Raft snapshots: a shard's state at a log index. A node restarts from its snapshot, and a leader sends one to a
+//! replica that lags too far.
 //!
-//! It holds no records. They are in the partitions' logs, which are on the disk up to the checkpoint before it is
-//! written; whoever gets one from another node fetches those that it misses.
+//! A snapshot contains no records. They are in the partition logs, which are fsynced up to the snapshot before it is
+//! written. A node that receives a snapshot fetches the records that it lacks.
 //!
-//! The file is `HWSHARD` and a version, the CRC-32 of what follows, and postcard (F-28).
+//! The file consists of `HWSHARD`, a version byte, the CRC-32 of the body, and the body in postcard (F-28).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,42 +25,42 @@ use crate::platform::fs::replace::replace_file;
 const MAGIC: &[u8; 8] = b"HWSHARD\x02"; // F-28: the last byte is the version
 const HEADER_LEN: usize = 12;
 
-/// The state of a shard but for the records.
+/// A Raft snapshot: the state of a shard, excluding the records in its partitions.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Checkpoint {
-    /// Everything up to here was done.
+    /// The last entry included in the snapshot.
     pub(crate) applied: Option<LogId>,
     pub(crate) membership: Membership,
-    /// The time of the last command, which never goes back.
+    /// The highest command timestamp applied so far, in milliseconds since the Unix epoch.
     pub(crate) now: i64,
-    /// How far the first shard must be for the topics to be there.
+    /// The metadata shard index that must be applied for this shard's topics to exist.
     pub(crate) after: u64,
     pub(crate) partitions: Vec<Point>,
-    /// The last command of each node, and what came of it.
+    /// The last command of each node and its result, for deduplication.
     pub(crate) answered: BTreeMap<NodeId, Answered>,
-    /// In the first shard.
+    /// The topics of the cluster. Empty except in the metadata shard.
     pub(crate) topics: Vec<Listed>,
-    /// In the first shard.
+    /// The members of the cluster. Empty except in the metadata shard.
     pub(crate) members: Members,
-    /// The last command of visitors, and what came of it: who has come last stands last.
+    /// The last command of each recent cluster client and its result, for deduplication.
     pub(crate) visitors: Visitors,
-    /// In the first shard.
+    /// The target replica assignment. Empty except in the metadata shard.
     pub(crate) placement: Placement,
 }
 
-/// What visitors have last asked for. They are many, and come and go: the last thousand are known.
+/// The last command of each of the 1000 most recently active cluster clients, least recent first.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Visitors(Vec<(NodeId, Answered)>);
 
 impl Visitors {
     const COUNT_MAX: usize = 1000;
 
-    /// What one has last asked for, if that is still known.
+    /// Returns the last command of client `id`, unless it has been evicted.
     pub(crate) fn find(&self, id: NodeId) -> Option<&Answered> {
         self.0.iter().rfind(|(visitor, _)| *visitor == id).map(|(_, answered)| answered)
     }
 
-    /// Notes it, in place of what was known of that one, or else of whoever has asked for nothing for longest.
+    /// Records the last command of client `id`. If the table is full, evicts the least recently active client.
     pub(crate) fn note(&mut self, id: NodeId, answered: Answered) {
         let known = self.0.iter().rposition(|(visitor, _)| *visitor == id);
         if let Some(at) = known.or_else(|| (self.0.len() >= Self::COUNT_MAX).then_some(0)) {
@@ -70,7 +70,7 @@ impl Visitors {
     }
 }
 
-/// What a node has last asked for.
+/// The request number and result of a sender's last command, kept so that a retry is not applied twice.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Answered {
     pub(crate) incarnation: u64,
@@ -78,7 +78,7 @@ pub(crate) struct Answered {
     pub(crate) decided: Decided,
 }
 
-/// A partition at the checkpoint.
+/// A partition's offset range and encoded producer state in a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Point {
     pub(crate) place: RawPlace,
@@ -92,13 +92,13 @@ impl Point {
         Self { place, start, end, producers }
     }
 
-    /// Where a partition goes on from here.
+    /// Returns the state from which the partition resumes.
     pub(crate) fn replica(&self) -> ReplicaPoint {
         ReplicaPoint { start: self.start, end: self.end, producers: self.producers.clone() }
     }
 }
 
-/// A topic.
+/// A topic's name, ID and settings, as stored in a snapshot and sent to cluster clients.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Listed {
     pub(crate) name: String,
@@ -106,13 +106,14 @@ pub(crate) struct Listed {
     pub(crate) config: Settings,
 }
 
-/// Who belongs to the cluster.
+/// The replicated member list of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Members {
-    /// Every node has a higher id than all before it.
+    /// The highest node ID assigned so far. Each new node gets a higher one.
     pub(crate) last_id: NodeId,
     pub(crate) all: BTreeMap<NodeId, Member>,
-    /// Those that were let in and have not come yet. Who asks, and loses its disk before the answer, never does.
+    /// The nodes that have been assigned an ID but have not confirmed their join. A node that loses its disk before it
+    /// gets the response never confirms.
     pub(crate) expected: BTreeMap<NodeId, Member>,
 }
 
@@ -120,31 +121,31 @@ pub(crate) struct Members {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Member {
     pub(crate) name: String,
-    /// Where its peers reach it.
+    /// The address at which other nodes reach this member.
     pub(crate) address: String,
-    /// Where Kafka's clients reach it, if they do.
+    /// The host and port advertised to Kafka clients, if the member has a listener.
     pub(crate) clients: Option<(String, u16)>,
-    /// It is to give up its shards, and then to go.
+    /// True while the member is being removed and its shards are moving to other nodes.
     pub(crate) is_leaving: bool,
-    /// By which it asked to be let in; 0 for founders.
+    /// The random ID of the member's join request, or 0 for an initial member.
     pub(crate) attempt: u64,
 }
 
 impl Checkpoint {
-    /// The last entry that was done by then.
+    /// Returns the index of the last entry included in the snapshot, or 0 if there is none.
     pub(crate) fn index(&self) -> u64 {
         self.applied.map_or(0, |applied| applied.index)
     }
 
-    /// Reads the last one of a shard; the first of all where there is none.
+    /// Reads a shard's snapshot file. Returns the empty initial snapshot if the file does not exist.
     ///
     /// # Errors
-    /// [`Error::NotADataDirectory`] if it is damaged, [`Error::UnsupportedVersion`], [`Error::Io`].
+    /// [`Error::NotADataDirectory`] if the file is corrupt, [`Error::UnsupportedVersion`], [`Error::Io`].
     pub(crate) fn read(home: &Home, shard: ShardId) -> Result<Self> {
         Self::read_in(&*home.fs, &home.dir, shard)
     }
 
-    /// Reads it from a data directory that need not be open.
+    /// Reads a shard's snapshot file from a data directory that need not be open.
     pub(crate) fn read_in(fs: &dyn Fs, dir: &Path, shard: ShardId) -> Result<Self> {
         let path = path(dir, shard);
         let bytes = match fs.read(&path) {
@@ -153,32 +154,33 @@ impl Checkpoint {
         };
         let refuse = |reason: &str| Error::NotADataDirectory {
             path: path.clone(),
-            reason: format!("{reason}; remove the directory, and the node joins the cluster as a new one"),
+            reason: format!("{reason}; empty the data directory so that the node joins the cluster as a new one"),
         };
-        let (header, body) = bytes.split_at_checked(HEADER_LEN).ok_or_else(|| refuse("it is too short"))?;
+        let (header, body) =
+            bytes.split_at_checked(HEADER_LEN).ok_or_else(|| refuse("the shard snapshot is too short"))?;
         let (magic, crc) = header.split_at(MAGIC.len());
         if magic[..7] != MAGIC[..7] {
-            return Err(refuse("it is no checkpoint of a shard"));
+            return Err(refuse("the file is not a shard snapshot"));
         }
         if !(1..=MAGIC[7]).contains(&magic[7]) {
             let (found, supported) = (u32::from(magic[7]), u32::from(MAGIC[7]));
             return Err(Error::UnsupportedVersion { path, found, supported });
         }
         if crc != crc32fast::hash(body).to_le_bytes() {
-            return Err(refuse("its checksum does not hold"));
+            return Err(refuse("the shard snapshot has a checksum mismatch"));
         }
         // Version 1 ends before the placement.
         let no_placement: &[u8] = if magic == MAGIC { &[] } else { &[0, 0] };
-        postcard::from_bytes(&[body, no_placement].concat()).map_err(|_| refuse("it is not readable"))
+        postcard::from_bytes(&[body, no_placement].concat()).map_err(|_| refuse("the shard snapshot cannot be decoded"))
     }
 
-    /// Writes it in place of the one before, durably.
+    /// Replaces the shard's snapshot file atomically and fsyncs it.
     ///
     /// # Errors
-    /// [`Error::Io`], [`Error::StorageFull`]: the one before counts.
+    /// [`Error::Io`] or [`Error::StorageFull`]. The previous snapshot then stays valid.
     pub(crate) fn write(&self, home: &Home, shard: ShardId) -> Result<()> {
         let codec = |error: postcard::Error| Error::Codec {
-            what: format!("the checkpoint of shard {shard}"),
+            what: format!("the snapshot of shard {shard}"),
             reason: error.to_string(),
         };
         let body = postcard::to_allocvec(self).map_err(codec)?;
@@ -201,7 +203,7 @@ mod tests {
     use crate::broker::Broker;
 
     #[test]
-    fn of_many_visitors_those_are_forgotten_that_were_silent_for_longest() {
+    fn least_recently_active_client_is_evicted() {
         let answered = |number| Answered { incarnation: 0, number, decided: Decided::default() };
         let mut visitors = Visitors::default();
         (0..Visitors::COUNT_MAX as u64).for_each(|id| visitors.note(id, answered(1)));
@@ -212,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_of_version_1_is_one_without_a_placement() {
+    fn version_1_snapshot_has_empty_placement() {
         let broker = Broker::in_memory().expect("opened");
         let (home, body) = (broker.registry().home(), [0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0]);
         let dir = home.dir.join("cluster");
@@ -223,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_is_read_as_it_was_written_and_no_changed_byte_makes_another() {
+    fn snapshot_round_trips_and_detects_any_flipped_byte() {
         let broker = Broker::in_memory().expect("opened");
         let home = broker.registry().home();
         home.make_dir(&home.dir.join("cluster")).expect("made");

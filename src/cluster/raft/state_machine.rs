@@ -1,12 +1,12 @@
-//! Does what a shard has decided: the same on each node, entry by entry.
+//! The Raft state machine, which applies a shard's committed entries identically on every node.
 //!
-//! - M-1: what comes of an entry follows from the entries alone. The time is the command's; a batch that a node has
-//!   already, from before a restart, counts as if it were appended now.
-//! - M-2: what was asked for once is done once, however often it was decided.
-//! - M-3: what one node alone could not do ends its part in the shard. Others have done it, so it must not go on
-//!   without. For space it waits.
-//! - M-4: nothing is done to a partition before it has all records up to the state. What is missing, since it was lost or
-//!   [discarded](Ledger::discard), is fetched from other replicas first.
+//! - SM-1: the result of an entry depends only on the log. The clock is the command's timestamp, and a batch that a
+//!   node already has from before a restart is treated as if it were appended now.
+//! - SM-2: a command is applied once, however often it is committed.
+//! - SM-3: a local failure to apply an entry stops this node's replica. Other nodes have applied the entry, so this one
+//!   must not skip it. If the disk is full, the node waits for space instead.
+//! - SM-4: no entry is applied to a partition until it has all earlier records. Records that were lost or
+//!   [discarded](ShardState::discard) are first fetched from other replicas.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,47 +38,49 @@ use crate::log::writer::Appending;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Clock;
 
-/// How long to wait where nobody has what is missing.
+/// The retry delay when no other replica can supply missing records.
 const SUPPLY_PAUSE: Duration = Duration::from_millis(500);
 
-/// Where a replica gets what it has lost.
+/// A source from which a replica fetches the records that it lacks.
 pub(crate) trait Supplier: Send + Sync {
-    /// Has a partition here go up to `end` at least, with what other replicas have there. Whether one had it.
+    /// Copies records from other replicas until the local partition reaches offset `end`. Returns whether it succeeded.
     fn supply(&self, partition: Arc<Partition>, place: Place, end: Offset) -> BoxFuture<'_, bool>;
 }
 
-/// What a node knows of a shard beside its log.
+/// The applied state of one shard on this node.
 pub(crate) struct Ledger {
     shard: ShardId,
     registry: Arc<Registry>,
     places: Arc<Places>,
-    /// How far the first shard is here.
+    /// The applied index of this node's metadata shard.
     listed: Arc<Progress>,
-    /// How far this one is.
+    /// The applied index of this shard.
     applied: Arc<Progress>,
-    /// In the first shard, its last entry that others may count on: any but records for the users' topics.
+    /// In the metadata shard, the last entry on which other shards may depend: any entry but an append to a user topic.
     binding: Progress,
-    /// How far the checkpoint on the disk is.
+    /// The index of the last snapshot that is on disk.
     noted: Arc<Progress>,
-    /// Held while one is written: an older one takes no newer one's place.
+    /// Held while a snapshot is written, so that an older snapshot never replaces a newer one.
     noting: Mutex<()>,
-    /// Guards what was done; held while an entry is.
+    /// The state that entries modify. Locked while items are applied.
     state: Mutex<State>,
     supplier: OnceLock<Weak<dyn Supplier>>,
-    /// Who belongs to the cluster, in the first shard. Guards only itself: heartbeats ask, and wait for no entry.
+    /// The member list, in the metadata shard. It has its own lock, so that heartbeats do not wait for an entry to
+    /// apply.
     members: Mutex<Members>,
-    /// The first shard's.
+    /// The metadata shard's topic catalog, shared by all shards.
     catalog: Arc<Catalog>,
-    /// Where the shards are to be, in the first shard. Guards only itself.
+    /// The target replica assignment, in the metadata shard. The lock guards only this field.
     placement: Mutex<Placement>,
-    /// Shared by those who write to the partitions; nothing is discarded under them.
+    /// Read-locked while records are written to the partitions, and write-locked to discard them.
     writing: RwLock<()>,
-    /// Partitions of the state that may lack records (M-4). Guards only itself.
+    /// The partitions that may lack records up to the applied index (SM-4). The lock guards only this field.
     unchecked: Mutex<BTreeSet<Place>>,
     space: Space,
 }
 
-/// Where the partitions of a shard go on that are opened here. Apart from the rest, since an entry may open them.
+/// The shard's clock and the state from which each of its partitions resumes when opened. It is separate from
+/// [`ShardState`]'s lock, because applying an entry may open a partition.
 #[derive(Debug)]
 pub(crate) struct Places {
     clock: Clock,
@@ -93,9 +95,9 @@ struct State {
     answered: BTreeMap<NodeId, Answered>,
     visitors: Visitors,
     open: BTreeMap<Place, Arc<Partition>>,
-    /// For the batch that is appended: the log writes its offset into it.
+    /// A reusable copy of the batch being appended, because the log writes the base offset into it.
     buffer: Vec<u8>,
-    /// How many parcels are appended of an atomic batch that waits for space.
+    /// The number of partition batches already appended of an atomic batch that is waiting for disk space.
     parcels_done: usize,
 }
 
@@ -105,22 +107,23 @@ impl Places {
         Self { clock: Clock::manual(Timestamp(checkpoint.now)), points: Mutex::new(points) }
     }
 
-    /// Stands at the time of what is being done.
+    /// Returns the shard's logical clock, which shows the timestamp of the command being applied.
     pub(crate) fn clock(&self) -> &Clock {
         &self.clock
     }
 
-    /// Where a partition goes on.
+    /// Returns the state from which a partition resumes, or the empty state for a new partition.
     pub(crate) fn point(&self, place: Place) -> ReplicaPoint {
         self.points.lock().get(&place).cloned().unwrap_or_default()
     }
 }
 
 impl Ledger {
-    /// The ledger of a shard as it was at its last checkpoint. `first` is the first shard's, and `None` for that.
+    /// Restores a shard's state from its last snapshot. `first` is the metadata shard's state, or `None` when opening
+    /// the metadata shard itself.
     ///
     /// # Errors
-    /// As [`Checkpoint::read`].
+    /// As [`ShardSnapshot::read`].
     pub(crate) fn open(registry: &Arc<Registry>, shard: ShardId, first: Option<&Self>) -> Result<Arc<Self>> {
         let checkpoint = Checkpoint::read(registry.home(), shard)?;
         let (places, index) = (Arc::new(Places::new(&checkpoint)), checkpoint.index());
@@ -155,34 +158,35 @@ impl Ledger {
         }))
     }
 
-    /// For what it does.
+    /// Returns the disk-full retry loop for this shard's writes.
     pub(crate) fn space(&self) -> &Space {
         &self.space
     }
 
-    /// Where its partitions go on.
+    /// Returns the resume points of the shard's partitions.
     pub(crate) fn places(&self) -> &Arc<Places> {
         &self.places
     }
 
-    /// How far it is.
+    /// Returns the shard's applied index.
     pub(crate) fn applied(&self) -> &Arc<Progress> {
         &self.applied
     }
 
-    /// What a command of another shard has to wait for, if its sender was told of the first shard's entries up to `told`.
-    /// No more than that: followers hear of a commit a millisecond or two after the sender.
+    /// Returns the metadata index that a command for another shard must wait for, given that metadata entries up to
+    /// `told` were acknowledged to its sender. The index is kept as low as possible, because followers learn of a
+    /// commit a millisecond or two after the sender.
     pub(crate) async fn prerequisite(&self, told: u64) -> u64 {
-        let horizon = self.catalog.until_horizon().await; // T-2
+        let horizon = self.catalog.until_horizon().await; // PLACE-2
         horizon.max(if self.applied.index() < told { told } else { self.binding.index() })
     }
 
-    /// How far its checkpoint on the disk is.
+    /// Returns the index of the shard's last snapshot on disk.
     pub(crate) fn noted(&self) -> &Arc<Progress> {
         &self.noted
     }
 
-    /// Writes a checkpoint, unless there is a newer one.
+    /// Persists a snapshot, unless a newer one is already on disk.
     fn note(&self, checkpoint: &Checkpoint) -> Result<()> {
         let _noting = self.noting.lock();
         if checkpoint.index() >= self.noted.index() {
@@ -192,38 +196,38 @@ impl Ledger {
         Ok(())
     }
 
-    /// Who belongs to the cluster; known to the first shard.
+    /// Returns the member list. Only the metadata shard has one.
     pub(crate) fn members(&self) -> Members {
         self.members.lock().clone()
     }
 
-    /// Which topics there are.
+    /// Returns the cluster's topic catalog.
     pub(crate) fn catalog(&self) -> &Catalog {
         &self.catalog
     }
 
-    /// Where the shards are to be; known to the first shard.
+    /// Returns the target replica assignment. Only the metadata shard has one.
     pub(crate) fn placement(&self) -> Placement {
         self.placement.lock().clone()
     }
 
-    /// The same of one of them.
+    /// Returns the voters assigned to `shard`, preferred leader first. Only the metadata shard knows them.
     pub(crate) fn voters_for(&self, shard: ShardId) -> Vec<NodeId> {
         self.placement.lock().of(shard).to_vec()
     }
 
-    /// Where a member can be reached by its peers; known to the first shard.
+    /// Returns the node-to-node address of a member. Only the metadata shard knows it.
     pub(crate) fn address_of(&self, node: NodeId) -> Option<String> {
         self.members.lock().all.get(&node).map(|member| member.address.clone())
     }
 
-    /// Does something while nothing is applied.
+    /// Runs `work` under the state lock, so that no item is applied meanwhile.
     pub(crate) fn between_entries(&self, work: impl FnOnce()) {
         let _state = self.state.lock();
         work();
     }
 
-    /// Does what an entry says.
+    /// Applies one committed entry and advances the applied index.
     async fn apply(&self, entry: Entry) -> Result<Decided> {
         if self.shard == 0 && !self.is_only_records(&entry) {
             self.binding.advance(entry.log_id.index);
@@ -265,12 +269,12 @@ impl Ledger {
         if let Some(decided) = self.answered(origin, items.len()) {
             return Ok(decided);
         }
-        // M-1.
+        // SM-1.
         self.places.clock.jump(self.places.clock.now().max(Timestamp(at)));
         let _writing = self.writing().await;
         for at in items.iter().flat_map(Item::needs) {
             while !self.complete(at).await? {
-                // The others may go on, and this node waits for one that has it.
+                // Retry until a replica with the records is available. The other nodes continue meanwhile.
                 tokio::time::sleep(SUPPLY_PAUSE).await;
             }
         }
@@ -294,7 +298,7 @@ impl Ledger {
         Ok(decided)
     }
 
-    /// Opens a partition, and fetches what it lacks (M-4). Whether somebody had that.
+    /// Opens a partition and fetches the records that it lacks (SM-4). Returns `false` if no replica could supply them.
     async fn complete(&self, at: Place) -> Result<bool> {
         if self.state.lock().open.contains_key(&at) {
             return Ok(true);
@@ -312,7 +316,7 @@ impl Ledger {
                 }
             }
             let take_up = || {
-                // Not under the lock, for which tasks wait.
+                // Fsync before taking the lock, on which async tasks block.
                 log.sync_here(end)?;
                 partition.expect_appends();
                 let mut state = self.state.lock();
@@ -321,7 +325,7 @@ impl Ledger {
             self.space.until_there(take_up).await
         };
         match completing.await.map_err(|error| self.explain(at, error)) {
-            // One that is not there is refused when something is appended to it.
+            // A missing partition is not an error here. Appends to it are rejected when they are applied.
             Err(Error::UnknownTopic { .. } | Error::TopicDeleted { .. } | Error::UnknownPartition { .. }) => {
                 self.unchecked.lock().remove(&at);
                 Ok(true)
@@ -330,7 +334,7 @@ impl Ledger {
         }
     }
 
-    /// Has a partition go on from its point, if it has the records up to there. Whether it has.
+    /// Resets a partition to its resume point and marks it open. Returns `false` if it lacks records before that point.
     fn take_up(&self, state: &mut State, at: Place, partition: &Arc<Partition>) -> Result<bool> {
         let (log, point) = (partition.local_log(), self.places.point(at));
         if log.end() < point.end {
@@ -345,10 +349,10 @@ impl Ledger {
         Ok(true)
     }
 
-    /// Fetches what any partition lacks, also one to which nobody writes, as far as others have it.
+    /// Fetches the missing records of every partition, including idle ones, as far as other replicas have them.
     ///
     /// # Errors
-    /// What ends this node's part in the shard (M-3).
+    /// A local failure, which stops this node's replica (SM-3).
     pub(crate) async fn complete_all(&self) -> Result<()> {
         let _writing = self.writing().await;
         let unchecked = self.unchecked.lock().clone();
@@ -358,21 +362,18 @@ impl Ledger {
         Ok(())
     }
 
-    /// Whether its partitions are known to have all records up to the state.
+    /// Returns whether every partition is known to have all records up to the applied index.
     pub(crate) fn is_complete(&self) -> bool {
         self.unchecked.lock().is_empty()
     }
 
-    /// To be held while records are written to its partitions.
+    /// Returns a guard that must be held while writing records to the shard's partitions. It blocks `discard`.
     pub(crate) async fn writing(&self) -> RwLockReadGuard<'_, ()> {
         self.writing.read().await
     }
 
-    /// Lets go of the records in its partitions, unless they are being written to; whether it has. The state stays, and so
-    /// do log and vote: to the engine nothing is forgotten.
-    ///
-    /// # Errors
-    /// As [`Partition::discard`].
+    /// Deletes the local records of the shard's partitions. Returns `false` without doing so if they are being written.
+    /// The shard's state, log and vote are kept, so openraft sees no loss.
     pub(crate) fn discard(&self, partitions: &[Arc<Partition>]) -> Result<bool> {
         let Ok(_alone) = self.writing.try_write() else { return Ok(false) };
         let mut state = self.state.lock();
@@ -390,8 +391,8 @@ impl Ledger {
         Ok(true)
     }
 
-    /// What an error comes to that was met in a partition. The first shard may delete a topic at any moment, and whatever goes
-    /// wrong in it then is no failure of this node's.
+    /// Maps a partition's error to `TopicDeleted` if its topic no longer exists. The metadata shard may delete a topic
+    /// at any time, and errors caused by that are not failures of this node.
     fn explain(&self, (topic, _): Place, error: Error) -> Error {
         let is_said = matches!(error, Error::UnknownTopic { .. } | Error::TopicDeleted { .. });
         match is_said || self.registry.home().meta.name_of(topic).is_some() {
@@ -400,10 +401,11 @@ impl Ledger {
         }
     }
 
-    /// Lets go of the partitions of topics that were deleted, whose files take room until then. Whether it could.
+    /// Releases the partitions of deleted topics, whose open files use disk space until then. Returns `false` if the
+    /// metadata shard is not far enough to tell.
     pub(crate) fn forget_deleted(&self) -> bool {
         let mut state = self.state.lock();
-        // After a start the first shard may be about to make them once more.
+        // After a restart, the metadata shard may still have to replay the creation of these topics.
         if self.shard != 0 && self.listed.index() < state.after {
             return false;
         }
@@ -413,13 +415,14 @@ impl Ledger {
         true
     }
 
-    /// Who makes good what is lost here.
+    /// Sets the source from which missing records are fetched.
     pub(crate) fn set_supplier(&self, supplier: Weak<dyn Supplier>) {
         let is_first = self.supplier.set(supplier).is_ok();
-        assert!(is_first, "a ledger has one supplier");
+        assert!(is_first, "the shard's record fetcher was set twice");
     }
 
-    /// What came of a command if that, or a later one of its node, was done already (M-2).
+    /// Returns the result of a duplicate command, or errors if a later command of its sender was applied (SM-2).
+    /// Returns `None` for a new command.
     fn answered(&self, origin: Origin, items: usize) -> Option<Decided> {
         let state = self.state.lock();
         let last = match origin.is_visitor() {
@@ -434,10 +437,10 @@ impl Ledger {
         }
     }
 
-    /// Does items in their order, up to one for which there is no space. What came of each.
+    /// Applies items in order and returns their results. Stops early at an item for which the disk has no space.
     ///
     /// # Errors
-    /// What ends this node's part in the shard (M-3), or that there is no space for the first.
+    /// A local failure, which stops this node's replica (SM-3), or a full disk at the first item.
     fn act_on(&self, items: &[Item]) -> Result<Vec<Result<u64, Refusal>>> {
         let (mut state, mut results) = (self.state.lock(), Vec::with_capacity(items.len()));
         for item in items {
@@ -491,19 +494,19 @@ impl Ledger {
                 *self.placement.lock() = placement;
                 Ok(1)
             }
-            _ => unreachable!("it is a change of topics"),
+            _ => unreachable!("control commands are handled above"),
         }
     }
 
-    /// Appends an atomic batch, or goes on with the one for which there was no space.
+    /// Appends an atomic batch, or resumes the one that was interrupted by a full disk.
     fn append_all(&self, state: &mut State, expected: Option<Offset>, parcels: Vec<Parcel>) -> Result<u64> {
         for Parcel { place: (topic, at), count, max_timestamp, batch } in parcels.into_iter().skip(state.parcels_done) {
             let expected = expected.filter(|_| state.parcels_done == 0);
             match self.act(state, Item::Append { place: (topic.0, at), expected, count, max_timestamp, batch }) {
                 Ok(_) => {}
-                //
+                // ATOMIC-2.
                 Err(error) if expected.is_some() => return Err(error),
-                // A-3, unless the trouble is this node's alone.
+                // ATOMIC-3, unless the error is local to this node.
                 Err(error) => drop(Refusal::of(error)?),
             }
             state.parcels_done += 1;
@@ -521,7 +524,7 @@ impl Ledger {
         Ok(partition)
     }
 
-    /// The state as it is between two entries, and what of it must be on the disk before it counts.
+    /// Captures a snapshot between two entries, with the log offsets that must be fsynced before it is persisted.
     fn capture(&self) -> (Checkpoint, Vec<(Arc<Log>, Offset)>) {
         self.forget_deleted();
         let state = self.state.lock();
@@ -532,7 +535,7 @@ impl Ledger {
             applied: state.applied,
             membership: state.membership.clone(),
             now: self.places.clock.now().0,
-            after: state.after.max(self.catalog.horizon().unwrap_or(0)), // T-3
+            after: state.after.max(self.catalog.horizon().unwrap_or(0)), // PLACE-3
             partitions: points.into_iter().map(|((id, at), point)| Point::new((id.0, at), point)).collect(),
             answered: state.answered.clone(),
             topics: if self.shard == 0 { self.catalog.listed() } else { Vec::new() },
@@ -543,7 +546,7 @@ impl Ledger {
         (checkpoint, dirty)
     }
 
-    /// Goes on from another node's checkpoint. The records up to there are here.
+    /// Installs another node's snapshot. The records that it refers to must already have been fetched.
     fn install(&self, checkpoint: &Checkpoint) -> Result<()> {
         let mut state = self.state.lock();
         if self.shard == 0 {
@@ -556,7 +559,7 @@ impl Ledger {
             self.places.points.lock().insert(at, point.replica());
             let taken_up = self.registry.partition(at).and_then(|partition| self.take_up(&mut state, at, &partition));
             match taken_up.map_err(|error| self.explain(at, error)) {
-                // The first shard may be further here, and have deleted it.
+                // The local metadata shard may be further ahead and have deleted the topic.
                 Ok(_) | Err(Error::UnknownTopic { .. } | Error::TopicDeleted { .. }) => {}
                 Err(error) => return Err(error),
             }
@@ -575,11 +578,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Has the topics that a checkpoint of the first shard lists before the rest of it is installed: their records are to
-    /// be fetched. One that comes late, from who led before, changes nothing.
-    ///
-    /// # Errors
-    /// As [`Registry::apply`].
+    /// Creates the topics of a metadata snapshot before it is installed, so that their records can be fetched. An
+    /// outdated snapshot from a former leader changes nothing.
     pub(crate) fn list_ahead(&self, checkpoint: &Checkpoint) -> Result<()> {
         let state = self.state.lock();
         if self.shard == 0 && state.applied < checkpoint.applied { self.catalog.list_ahead(checkpoint) } else { Ok(()) }
@@ -593,7 +593,7 @@ impl fmt::Debug for Ledger {
 }
 
 impl Members {
-    /// Makes the first nodes members, unless there are some.
+    /// Registers the initial members. Returns `false` without any change if the cluster has had members before.
     fn found(&mut self, members: Vec<(String, String)>) -> bool {
         let is_first = self.last_id == 0;
         if is_first {
@@ -605,29 +605,29 @@ impl Members {
         is_first
     }
 
-    /// Whether that was a member, and is none any more.
+    /// Returns whether `node` once had an ID in this cluster and has been removed.
     pub(crate) fn has_forgotten(&self, node: NodeId) -> bool {
         (1..=self.last_id).contains(&node) && !self.all.contains_key(&node) && !self.expected.contains_key(&node)
     }
 
-    /// Has a member leave, unless it is the last that stays.
+    /// Marks a member as leaving. Returns `false` if it is not a member, or if no other member would remain.
     fn dismiss(&mut self, node: NodeId) -> bool {
         let others_stay = self.all.iter().any(|(id, member)| *id != node && !member.is_leaving);
         let member = self.all.get_mut(&node).filter(|_| others_stay);
         member.map(|member| member.is_leaving = true).is_some()
     }
 
-    /// All others are lost.
+    /// Makes `node` the only member, during an unsafe recovery.
     fn remain(&mut self, node: NodeId, name: String, address: String) {
         self.last_id = self.last_id.max(node);
         self.all = BTreeMap::from([(node, Member { name, address, clients: None, is_leaving: false, attempt: 0 })]);
         self.expected.clear();
     }
 
-    /// Makes a node a member that was let in; whether it is one now.
+    /// Makes a registered node a member. Returns whether the node is now a member.
     fn arrive(&mut self, node: NodeId) -> bool {
         if let Some(member) = self.expected.remove(&node) {
-            // One that comes under another's name takes its place: it may be the same machine, with an empty disk.
+            // A new node replaces any member with the same name: it may be the same machine with an empty disk.
             self.all.values_mut().filter(|other| other.name == member.name).for_each(|other| other.is_leaving = true);
             self.expected.retain(|_, other| other.name != member.name);
             self.all.insert(node, member);
@@ -635,7 +635,7 @@ impl Members {
         self.all.contains_key(&node)
     }
 
-    /// Lets a node in, under an id that none has had.
+    /// Registers a joining node and returns its new ID. A retry with the same `attempt` returns the same ID.
     fn enrol(&mut self, name: String, address: String, attempt: u64) -> u64 {
         let is_it = |member: &Member| attempt != 0 && member.attempt == attempt && member.name == name;
         if let Some((id, _)) = self.all.iter().chain(&self.expected).find(|(_, member)| is_it(member)) {
@@ -647,7 +647,7 @@ impl Members {
     }
 }
 
-/// A shard's ledger, as openraft wants it.
+/// The adapter that implements openraft's state machine interface for a shard's state.
 #[derive(Debug)]
 pub(crate) struct Machine(pub(crate) Arc<Ledger>);
 
@@ -668,8 +668,8 @@ impl RaftStateMachine<Types> for Machine {
         let mut decided = Vec::with_capacity(entries.len());
         for entry in entries {
             if self.0.shard != 0 {
-                // Also what was done before the last checkpoint counts on the first shard: who leads here again has begun
-                // with an entry of its own, and serves nobody before.
+                // Also wait for the metadata that entries before the last snapshot depend on. A re-elected leader
+                // starts with an entry of its own, so it serves no client before this wait is over.
                 let before = self.0.state.lock().after;
                 let after = if let EntryPayload::Normal(command) = &entry.payload { command.after } else { 0 };
                 self.0.listed.until(after.max(before)).await;
@@ -709,7 +709,7 @@ impl RaftStateMachine<Types> for Machine {
     }
 }
 
-/// Makes a checkpoint of what was captured.
+/// A captured snapshot that still has to be persisted, after its partition logs are fsynced.
 #[derive(Debug)]
 pub(crate) struct Builder {
     ledger: Arc<Ledger>,

@@ -1,6 +1,7 @@
-//! What the engine relies on: its own suite, and the log beside plain maps while the power goes.
+//! Tests of the Raft storage: openraft's own suite, and a model test of the WAL under power failures.
 //!
-//! What goes wrong here in the field: a node forgets what it voted or took, and the cluster decides twice.
+//! They guard against a node that forgets a vote or an accepted entry, which would let the cluster commit conflicting
+//! entries.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -25,7 +26,7 @@ use crate::platform::fs::Simulated;
 use crate::platform::fs::replace::replace_file;
 use crate::platform::sync::{AtomicU64, Ordering};
 
-/// The smallest, so that the log rolls and lets go all the time.
+/// The smallest segment size, so that the log rolls and deletes segments often.
 const SEGMENT_BYTES: u64 = 64 << 10;
 const SHARDS: ShardId = 3;
 
@@ -55,13 +56,13 @@ impl StoreBuilder<Types, ShardLog, Machine, Broker> for Stores {
 }
 
 #[test]
-fn log_and_machine_are_what_the_engine_expects() {
+fn storage_passes_openraft_suite() {
     Suite::test_all(Stores).expect("no storage error");
 }
 
-/// Or whoever leads it again serves readers who have not heard of the transactions in it.
+/// Otherwise a re-elected leader could serve consumers without knowing the shard's open transactions.
 #[test]
-fn a_shard_goes_on_from_a_checkpoint_when_the_first_one_is_as_far_as_it_was_then() {
+fn shard_resumes_only_after_metadata_reaches_snapshot_dependency() {
     let broker = broker(&Simulated::memory());
     let first = Ledger::open(broker.registry(), 0, None).expect("the ledger opens");
     first.applied().advance(4);
@@ -76,25 +77,25 @@ fn a_shard_goes_on_from_a_checkpoint_when_the_first_one_is_as_far_as_it_was_then
     assert!(applying.poll(&mut context).is_ready());
 }
 
-// ── The log beside plain maps ──
+// ── Model test of the WAL ──
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// So many entries of so many bytes each.
+    /// Appends the given number of entries, each of the given size.
     Append(ShardId, u8, usize),
-    /// The last so many entries do not count.
+    /// Truncates the given number of entries from the end.
     Cut(ShardId, u64),
-    /// What is before the last so many is done; beyond the end where there are not as many.
+    /// Purges all but about the given number of entries. Small values purge past the end of the log.
     Purge(ShardId, u64),
     Vote(ShardId),
     CarryForward(ShardId),
-    /// The power goes between two steps.
+    /// Cuts the power between two steps, with the given crash seed.
     PowerCut(u64),
-    /// The power goes at this operation of the next step.
+    /// Cuts the power at the given file operation of the next step.
     PowerCutAt(u64),
 }
 
-/// What a shard's log should hold.
+/// The expected contents of a shard's log.
 #[derive(Clone, PartialEq, Debug, Default)]
 struct Model {
     vote: Option<Vote>,
@@ -111,7 +112,7 @@ impl Model {
         Self::try_of(wal, shard).expect("it can be read")
     }
 
-    /// `Err` if the power goes meanwhile.
+    /// Reads a shard's state from the WAL. Fails if the power is cut during the read.
     fn try_of(wal: &Wal, shard: ShardId) -> crate::common::error::Result<Self> {
         let Extent { purged, last } = wal.extent(shard);
         let entries = wal.read(shard, 0..u64::MAX, usize::MAX)?;
@@ -142,7 +143,8 @@ fn entry(number: u64, index: u64, bytes: usize) -> Entry {
     Entry { log_id: log_id(number, 1, index), payload: EntryPayload::Normal(command) }
 }
 
-/// Does a step to the log and to its model. All states that a power cut meanwhile may leave, the last of them complete.
+/// Applies a step to the WAL and to the model. Returns whether the WAL succeeded, and every state that a power failure
+/// during the step may leave, ending with the complete one.
 fn take(wal: &Wal, shard: ShardId, model: &Model, step: &Step, number: u64) -> (bool, Vec<Model>) {
     let mut states = vec![model.clone()];
     let mut after = model.clone();
@@ -186,7 +188,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn a_log_holds_what_it_has_taken_whenever_the_power_goes(steps in proptest::collection::vec(step(), 1..60)) {
+    fn wal_keeps_acknowledged_writes_across_power_failures(steps in proptest::collection::vec(step(), 1..60)) {
         let mut machine = Simulated::new(1);
         let mut models: BTreeMap<ShardId, Model> = (0..SHARDS).map(|shard| (shard, Model::default())).collect();
         let mut here = broker(&machine);

@@ -1,12 +1,12 @@
-//! One log for all shards of a node: their entries, what they have voted, and what was cut off or let go of.
+//! The write-ahead log that all shards of a node share: Raft entries, votes, truncations and purges.
 //!
-//! It is a log like those of topics, so that what holds for them holds here: batches with checksums, a torn tail is
-//! cut, who waits for the disk waits together. A record of it is a shard and a [`Note`], in postcard (F-29).
+//! It is an ordinary partition log, so it has checksummed batches, torn-tail recovery and group commit. Each record is
+//! a shard ID and a [`WalRecord`], in postcard (F-29).
 //!
-//! - W-1: a note counts when it is on the disk. Whoever only [submits](Wal::submit) entries waits for that
-//!   [later](Wal::until_synced).
-//! - W-2: what is known of a shard is what reading the log from its start would give.
-//! - W-3: before the log's start moves, what still counts before it is noted anew, and that is on the disk.
+//! - WAL-1: a record counts only once it is fsynced. A caller that only [submits](Wal::submit) entries waits for the
+//!   fsync [later](Wal::until_synced).
+//! - WAL-2: the in-memory state of a shard equals the result of replaying the log from its start.
+//! - WAL-3: before the log start advances, any live state before it is written again and fsynced.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -32,49 +32,49 @@ use crate::platform::worker::Worker;
 use crate::storage::control_file::Owner;
 use crate::storage::quarantine::Quarantine;
 
-/// How the log calls itself in errors.
+/// The topic name under which the WAL appears in errors.
 pub(crate) const NAME: &str = "__cluster";
-/// Notes are put together into batches of about this size.
+/// The approximate maximum size of a batch of WAL records.
 const BATCH_BYTES: usize = 1 << 20;
-/// Entries of a shard that are kept in memory for those who are a little behind, in bytes. This node is one of them after
-/// a start: nothing else goes on in a shard while the engine reads what is to be done.
+/// The bytes of recent entries cached per shard for lagging replicas. That includes this node after a restart, when a
+/// shard is stalled while openraft reads the entries to apply.
 const RECENT_BYTES: usize = 8 << 20;
 
-/// What happens to a shard's log.
+/// One change to a shard's Raft log or vote.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Note {
     Entry(Entry),
     Vote(Vote),
-    /// The entries from this index on do not count any more.
+    /// Truncates the entries from this index on.
     Cut(u64),
-    /// Those up to here are done, and let go of.
+    /// Purges the entries up to and including this one, which are applied.
     Purged(LogId),
-    /// An entry that was noted before lies here now; those behind it still count.
+    /// A new copy of an earlier entry. Unlike `Entry`, it does not truncate the entries after it.
     Moved(Entry),
 }
 
 impl Note {
-    /// Tells whether a new leader needs this to take office: a vote, its first entry, or the removal of older ones.
+    /// Returns whether an election needs this record: a vote, a leader's first entry, or a truncation.
     fn is_for_election(&self) -> bool {
         matches!(self, Self::Vote(_) | Self::Cut(_) | Self::Entry(Entry { payload: openraft::EntryPayload::Blank, .. }))
     }
 }
 
-/// The log of a node.
+/// The write-ahead log that stores the Raft logs and votes of all shards of a node.
 #[derive(Debug)]
 pub(crate) struct Wal {
     log: Arc<Log>,
-    /// Guards the writer and what is known; held while something is appended, not while the disk is waited for.
+    /// The writer and the in-memory index. Locked during an append, but not during an fsync.
     state: Mutex<State>,
     space: Space,
     syncer: Syncer,
 }
 
-/// Syncs what was submitted, for all shards at once.
+/// The background fsync of submitted entries, shared by all shards.
 #[derive(Debug)]
 enum Syncer {
     Thread(Worker<Offset>),
-    /// On a simulated disk, where there are no threads. Each takes `delay` longer than it would.
+    /// One task per fsync, for a simulated disk, which allows no threads. `delay` is added to each fsync.
     Tasks {
         delay: Mutex<Duration>,
     },
@@ -87,14 +87,14 @@ struct State {
     shards: BTreeMap<ShardId, Shard>,
 }
 
-/// What the log says of a shard.
+/// The in-memory index of one shard's Raft log, with its vote.
 #[derive(Debug, Default)]
 struct Shard {
     vote: Option<Vote>,
     purged: Option<LogId>,
-    /// One index after the other.
+    /// The entries that are not purged, with consecutive indexes.
     entries: VecDeque<Kept>,
-    /// The last ones, as they are: their bytes together, and how many.
+    /// The total size of the newest entries, whose payloads are cached. `recent` is their number.
     recent_bytes: usize,
     recent: usize,
 }
@@ -102,13 +102,13 @@ struct Shard {
 #[derive(Debug)]
 struct Kept {
     id: LogId,
-    /// Its place in the node's log.
+    /// The entry's offset in the WAL.
     at: Offset,
-    /// Of recent ones.
+    /// The cached entry, if it is recent.
     entry: Option<Entry>,
 }
 
-/// How far a shard's log goes.
+/// The bounds of a shard's Raft log: the last purged entry and the last entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Extent {
     pub(crate) purged: Option<LogId>,
@@ -116,10 +116,10 @@ pub(crate) struct Extent {
 }
 
 impl Wal {
-    /// Opens the log of a node, whatever a crash left there. New files of it have `segment_bytes`.
+    /// Opens a node's WAL, recovering from a crash if needed. New segments have a size of `segment_bytes`.
     ///
     /// # Errors
-    /// As [`Log::open`]; [`Error::Damaged`] also for notes of a newer release.
+    /// As [`Log::open`]. Also [`Error::Damaged`] for records of a newer release.
     pub(crate) fn open(home: &Home, is_new: bool, segment_bytes: u64) -> Result<Self> {
         let dir = home.dir.join("cluster").join("log");
         home.make_dir(&dir)?;
@@ -146,7 +146,7 @@ impl Wal {
         let shards = read(&log)?;
         let state = Mutex::new(State { writer, batch: BatchBuilder::new(), shards });
         let synced = Arc::downgrade(&log);
-        // A failure fences the log, which tells whoever waits, or the flush thread retries it until it passes.
+        // An error either fails the log, which wakes the waiters, or the flush thread retries until the fsync succeeds.
         let sync = move |end| drop(synced.upgrade().map(|log| log.sync_to(end).inspect_err(|_| log.request_flush())));
         let syncer = match home.fs.allows_threads() {
             true => Syncer::Thread(Worker::new("headwater-wal", sync)),
@@ -155,24 +155,21 @@ impl Wal {
         Ok(Self { log, state, space: Space::default(), syncer })
     }
 
-    /// For what is to be noted here.
+    /// Returns the disk-full retry loop for writes to the WAL.
     pub(crate) fn space(&self) -> &Space {
         &self.space
     }
 
-    /// Appends entries of a shard; they are on the disk when this returns.
+    /// Appends entries to a shard's log and fsyncs them.
     ///
     /// # Errors
-    /// [`Error::StorageFull`], [`Error::Io`], [`Error::Fenced`]: the node is of no use to the shard any more, since it
-    /// cannot be told which entries the log has.
+    /// [`Error::StorageFull`], [`Error::Io`], [`Error::Fenced`]. Except after a full disk, the replica must then stop,
+    /// because it is unknown which entries the log contains.
     pub(crate) fn append(&self, shard: ShardId, entries: impl IntoIterator<Item = Entry>) -> Result<()> {
         self.note(shard, entries.into_iter().map(Note::Entry))
     }
 
-    /// Appends entries of a shard, and has them synced behind.
-    ///
-    /// # Errors
-    /// As [`append`](Self::append).
+    /// Appends entries to a shard's log and starts their fsync in the background.
     pub(crate) fn submit(&self, shard: ShardId, entries: impl IntoIterator<Item = Entry>) -> Result<()> {
         let end = self.state.lock().append(entries.into_iter().map(|entry| (shard, Note::Entry(entry))))?;
         match &self.syncer {
@@ -188,32 +185,29 @@ impl Wal {
         }
     }
 
-    /// Has a simulated disk take so much longer for what is submitted from now on.
+    /// Adds a delay to the fsync of entries submitted from now on. Has an effect only on a simulated disk.
     pub(crate) fn delay_syncs(&self, by: Duration) {
         if let Syncer::Tasks { delay } = &self.syncer {
             *delay.lock() = by;
         }
     }
 
-    /// Waits until a shard's entries up to `index` are on the disk, as far as there are any.
+    /// Waits until the shard's existing entries up to `index` are fsynced.
     ///
     /// # Errors
-    /// [`Error::Fenced`]: they never will be.
+    /// [`Error::Fenced`] if the WAL has failed, so that they never will be.
     pub(crate) async fn until_synced(&self, shard: ShardId, index: u64) -> Result<()> {
         let end = self.state.lock().shards.get(&shard).map_or(0, |shard| shard.end_of(index));
         let outcome = || if self.log.durable_end() >= end { Some(Ok(())) } else { self.failure().map(Err) };
         self.log.flush().synced().until(outcome).await
     }
 
-    /// Why nothing reaches the disk any more, if so.
+    /// Returns the error that has made the WAL reject writes, if any.
     pub(crate) fn failure(&self) -> Option<Error> {
         self.log.fence().map(|fence| fence.error(self.log.partition()))
     }
 
-    /// Notes a vote, durably.
-    ///
-    /// # Errors
-    /// As [`append`](Self::append).
+    /// Persists a shard's vote and fsyncs it.
     pub(crate) fn save_vote(&self, shard: ShardId, vote: Vote) -> Result<()> {
         if seeded_bug!("cluster_vote_not_persisted") {
             self.state.lock().shards.entry(shard).or_default().vote = Some(vote);
@@ -222,28 +216,19 @@ impl Wal {
         self.note(shard, [Note::Vote(vote)])
     }
 
-    /// Has the entries from `index` on not count any more.
-    ///
-    /// # Errors
-    /// As [`append`](Self::append).
+    /// Durably truncates a shard's entries from `index` on.
     pub(crate) fn cut(&self, shard: ShardId, index: u64) -> Result<()> {
         self.note(shard, [Note::Cut(index)])
     }
 
-    /// Lets go of the entries up to `last`, which are done.
-    ///
-    /// # Errors
-    /// As [`append`](Self::append).
+    /// Durably purges a shard's applied entries up to `last`, and deletes the segments that are no longer needed.
     pub(crate) fn purge(&self, shard: ShardId, last: LogId) -> Result<()> {
         self.note(shard, [Note::Purged(last)])?;
         self.let_go()
     }
 
-    /// Writes a shard's entries again at the end of the log. A node that has left the shard never hears what became of the
-    /// last ones, and they would keep everything behind them.
-    ///
-    /// # Errors
-    /// As [`append`](Self::append) and [`read`](Self::read).
+    /// Rewrites a shard's entries at the end of the WAL. A node that has left a shard never learns whether its last
+    /// entries were committed, and they would keep all later segments from being deleted.
     pub(crate) fn carry_forward(&self, shard: ShardId) -> Result<()> {
         let mut entries = self.read(shard, 0..u64::MAX, usize::MAX)?;
         let end = {
@@ -257,27 +242,27 @@ impl Wal {
 
     fn note(&self, shard: ShardId, notes: impl IntoIterator<Item = Note>) -> Result<()> {
         let end = self.state.lock().append(notes.into_iter().map(|note| (shard, note)))?;
-        self.log.sync_to(end) // W-1
+        self.log.sync_to(end) // WAL-1
     }
 
-    /// What was last voted in a shard.
+    /// Returns the last vote saved for a shard.
     pub(crate) fn vote(&self, shard: ShardId) -> Option<Vote> {
         self.state.lock().shards.get(&shard)?.vote
     }
 
-    /// Whether there was a vote in any shard.
+    /// Returns whether any shard has a saved vote.
     pub(crate) fn has_voted(&self) -> bool {
         self.state.lock().shards.values().any(|shard| shard.vote.is_some())
     }
 
-    /// How far a shard's log goes.
+    /// Returns the bounds of a shard's Raft log.
     pub(crate) fn extent(&self, shard: ShardId) -> Extent {
         let state = self.state.lock();
         let Some(Shard { purged, entries, .. }) = state.shards.get(&shard) else { return Extent::default() };
         Extent { purged: *purged, last: entries.back().map(|kept| kept.id).or(*purged) }
     }
 
-    /// The index of a shard's last entry that is not kept in memory any more; 0 if all are.
+    /// Returns the index of a shard's last entry that is no longer cached in memory, or 0 if all are cached.
     pub(crate) fn last_old(&self, shard: ShardId) -> u64 {
         let state = self.state.lock();
         state
@@ -287,10 +272,8 @@ impl Wal {
             .map_or(0, |old| old.id.index)
     }
 
-    /// Reads entries of a shard by their indexes: those that are there, and of many only the first, but one at least.
-    ///
-    /// # Errors
-    /// [`Error::Damaged`], [`Error::Io`].
+    /// Reads the existing entries of a shard in `indexes`. Stops at about `bytes_max`, but returns at least one if any
+    /// exist.
     pub(crate) fn read(&self, shard: ShardId, indexes: Range<u64>, bytes_max: usize) -> Result<Vec<Entry>> {
         let mut found = Vec::new();
         let mut missing = Vec::new();
@@ -315,7 +298,7 @@ impl Wal {
         if missing.is_empty() {
             return Ok(found);
         }
-        // Those that are not recent lie before those that are.
+        // The uncached entries all precede the cached ones.
         blocking(|| {
             let mut read = Vec::with_capacity(missing.len() + found.len());
             let mut bytes = 0;
@@ -340,14 +323,14 @@ impl Wal {
             let record = record.map_err(|error| self.log.unreadable(&fetched, error))?;
             return match postcard::from_bytes::<(ShardId, Note)>(record.value.unwrap_or_default()) {
                 Ok((of, Note::Entry(entry) | Note::Moved(entry))) if of == shard => Ok(entry),
-                _ => Err(self.log.malformed(&fetched, "an entry of the cluster's log was expected")),
+                _ => Err(self.log.malformed(&fetched, "expected an entry of the Raft log")),
             };
         }
         let (partition, first, end) = (self.log.partition().clone(), self.log.start(), self.log.end());
         Err(Error::OffsetOutOfRange { partition, offset: at, first, end })
     }
 
-    /// The shards that keep the oldest part of the log from being let go of, though it has grown long.
+    /// Returns the shards whose entries keep the oldest segment from being deleted. Empty while the WAL is short.
     pub(crate) fn laggards(&self) -> Vec<ShardId> {
         const SEGMENTS: u64 = 4;
         let (segments, _) = self.log.size();
@@ -361,7 +344,7 @@ impl Wal {
         state.shards.iter().filter(|(_, shard)| keeps(shard)).map(|(id, _)| *id).collect()
     }
 
-    /// Lets go of the segments in which nothing counts any more.
+    /// Deletes the oldest segments that contain no live entries.
     fn let_go(&self) -> Result<()> {
         let (oldest, end) = {
             let mut state = self.state.lock();
@@ -370,7 +353,7 @@ impl Wal {
             if !self.log.has_segment_between(self.log.start(), oldest) {
                 return Ok(());
             }
-            // W-3: votes and marks are short.
+            // WAL-3: votes and purge marks are small, so rewrite all of them.
             let heads: Vec<(ShardId, Note)> = state.shards.iter().flat_map(|(id, shard)| shard.head(*id)).collect();
             (oldest, state.append(heads)?)
         };
@@ -378,10 +361,7 @@ impl Wal {
         self.log.trim_to(oldest).map(drop)
     }
 
-    /// Takes nothing more, and notes that it was closed in order.
-    ///
-    /// # Errors
-    /// As [`Log::close`].
+    /// Stops accepting writes and records a clean shutdown.
     pub(crate) fn close(&self) -> Result<()> {
         let _state = self.state.lock();
         self.log.close()
@@ -389,17 +369,15 @@ impl Wal {
 }
 
 impl State {
-    /// Appends notes, and takes them up. Returns the end of the last.
+    /// Appends records and applies them to the in-memory index. Returns the WAL offset after the last one.
     fn append(&mut self, notes: impl IntoIterator<Item = (ShardId, Note)>) -> Result<Offset> {
         let mut waiting = Vec::new();
-        // One that was refused may have left something.
+        // A failed append may have left records in the builder.
         self.batch.clear();
         let mut end = self.writer.end();
         for (shard, note) in notes {
-            let bytes = postcard::to_allocvec(&(shard, &note)).map_err(|error| Error::Codec {
-                what: "an entry of the cluster's log".into(),
-                reason: error.to_string(),
-            })?;
+            let bytes = postcard::to_allocvec(&(shard, &note))
+                .map_err(|error| Error::Codec { what: "an entry of the Raft log".into(), reason: error.to_string() })?;
             if !self.batch.is_empty() && self.batch.len() + bytes.len() > BATCH_BYTES {
                 end = self.write(&mut waiting)?;
             }
@@ -417,7 +395,7 @@ impl State {
         let (count, max_timestamp) = (self.batch.count(), self.batch.max_timestamp());
         let bytes = self.batch.seal();
         let mut appended = self.writer.append(Appending { bytes, count, max_timestamp });
-        // Without an election nothing can be read, and nothing be deleted to make room.
+        // Let election records exceed the disk limits: without a leader, nothing can be read or deleted to free space.
         if appended.as_ref().is_err_and(Error::is_full) && waiting.iter().all(|(_, note)| note.is_for_election()) {
             self.writer.allocate_beyond_limits();
             appended = self.writer.append(Appending { bytes, count, max_timestamp });
@@ -432,13 +410,13 @@ impl State {
 }
 
 impl Shard {
-    /// Takes up a note that lies at `at`.
+    /// Updates the index with the record at WAL offset `at`.
     fn take(&mut self, at: Offset, note: Note) {
         match note {
             Note::Vote(vote) => self.vote = Some(vote),
             Note::Entry(entry) => {
                 let id = entry.log_id;
-                // It is there already if what followed it did not find space, and all were written again.
+                // The entry exists already if a later one hit a full disk and the whole append was retried.
                 self.cut(id.index);
                 self.recent_bytes += weight(&entry);
                 self.recent += 1;
@@ -448,7 +426,7 @@ impl Shard {
             Note::Moved(Entry { log_id: id, .. }) => {
                 match self.entries.binary_search_by_key(&id.index, |kept| kept.id.index) {
                     Ok(known) => self.entries[known].at = at,
-                    // The log begins behind its first place.
+                    // The original copy was in a segment that has been deleted.
                     Err(gap) => self.entries.insert(gap, Kept { id, at, entry: None }),
                 }
             }
@@ -463,18 +441,18 @@ impl Shard {
         }
     }
 
-    /// The first place in the node's log that it needs.
+    /// Returns the lowest WAL offset that this shard still needs.
     fn oldest(&self) -> Option<Offset> {
         self.entries.iter().map(|kept| kept.at).min()
     }
 
-    /// The place in the node's log behind its entries up to `index`.
+    /// Returns the WAL offset just after this shard's last entry up to `index`.
     fn end_of(&self, index: u64) -> Offset {
         let count = self.entries.partition_point(|kept| kept.id.index <= index);
         count.checked_sub(1).map_or(0, |last| self.entries[last].at + 1)
     }
 
-    /// Lets go of the entries from `index` on.
+    /// Removes the entries from `index` on.
     fn cut(&mut self, index: u64) {
         while self.entries.back().is_some_and(|last| last.id.index >= index) {
             let last = self.entries.pop_back();
@@ -482,7 +460,7 @@ impl Shard {
         }
     }
 
-    /// Keeps only the last entries in memory.
+    /// Evicts the oldest cached payloads until the cache is within `RECENT_BYTES`.
     fn forget_some(&mut self) {
         while self.recent_bytes > RECENT_BYTES && self.recent > 1 {
             let oldest = self.entries.len() - self.recent;
@@ -499,14 +477,14 @@ impl Shard {
         }
     }
 
-    /// What there is to say of it beside its entries.
+    /// Returns the records that restate this shard's vote and purge mark.
     fn head(&self, id: ShardId) -> impl Iterator<Item = (ShardId, Note)> + use<> {
         let notes = [self.vote.map(Note::Vote), self.purged.map(Note::Purged)];
         notes.into_iter().flatten().map(move |note| (id, note))
     }
 }
 
-/// How many bytes an entry takes, roughly.
+/// Returns the approximate encoded size of an entry, in bytes.
 pub(crate) fn weight(entry: &Entry) -> usize {
     const SMALL: usize = 128;
     match &entry.payload {
@@ -515,7 +493,7 @@ pub(crate) fn weight(entry: &Entry) -> usize {
     }
 }
 
-/// Reads what the log says of each shard.
+/// Replays the WAL and returns the in-memory index of each shard.
 fn read(log: &Arc<Log>) -> Result<BTreeMap<ShardId, Shard>> {
     let mut shards: BTreeMap<ShardId, Shard> = BTreeMap::new();
     let mut cursor = Cursor::new(Arc::clone(log), log.start());
@@ -523,7 +501,7 @@ fn read(log: &Arc<Log>) -> Result<BTreeMap<ShardId, Shard>> {
         for record in fetched.batch()?.records_from(log.start()) {
             let record = record.map_err(|error| log.unreadable(&fetched, error))?;
             let (shard, note) = postcard::from_bytes::<(ShardId, Note)>(record.value.unwrap_or_default())
-                .map_err(|_| log.malformed(&fetched, "it holds what this release of the cluster does not know"))?;
+                .map_err(|_| log.malformed(&fetched, "the Raft log has a record that this release cannot decode"))?;
             shards.entry(shard).or_default().take(record.offset, note);
         }
     }
@@ -543,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_noted_of_a_shard_is_known_after_a_restart() {
+    fn shard_state_survives_restart() {
         let broker = Broker::in_memory().expect("opened");
         let home = broker.registry().home();
         let wal = Wal::open(home, true, 1 << 20).expect("opened");
@@ -562,7 +540,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_are_too_many_for_the_memory_are_read_from_the_disk() {
+    fn entries_evicted_from_cache_are_read_from_disk() {
         let broker = Broker::in_memory().expect("opened");
         let wal = Wal::open(broker.registry().home(), true, 4 << 20).expect("opened");
         let entry = |index: u64| {
@@ -578,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn notes_are_the_bytes_that_the_format_says() {
+    fn wal_records_match_documented_format() {
         // F-29.
         let noted = |note| postcard::to_allocvec(&(1 as ShardId, note)).expect("in memory");
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Calls to other nodes, over connections that are made when they are needed, kept, and made anew after they broke.
+//! The RPC client: a pool of connections to other nodes, opened on demand and reopened after a failure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,18 +12,18 @@ use crate::cluster::rpc::security::PeerSecurity;
 use crate::cluster::rpc::transport::Net;
 use crate::platform::sync::plain::Mutex;
 
-/// Which connection a request takes. What is in one lane never waits for what is in the other.
+/// The class of a request. Each lane has its own connection, so requests in one lane never wait for another lane.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Lane {
-    /// Short and urgent: heartbeats, votes.
+    /// Small, urgent requests such as heartbeats and votes.
     Control = 0,
-    /// Everything that may be long.
+    /// Requests or responses that may be large.
     Bulk = 1,
-    /// Questions that wait for news where they are asked.
+    /// Long polls, which the server holds until it has something to report.
     News = 2,
 }
 
-/// The connections to other nodes. A clone has the same; with the last one they are closed.
+/// An RPC client with a pool of connections to other nodes. Clones share the pool, which closes with the last clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Peers(Arc<Shared>);
 
@@ -31,14 +31,14 @@ pub(crate) struct Peers(Arc<Shared>);
 struct Shared {
     net: Arc<dyn Net>,
     security: PeerSecurity,
-    /// Nothing is waited for while it is held.
+    /// The connection pool. No code waits while holding this lock.
     state: Mutex<State>,
 }
 
 #[derive(Debug)]
 struct State {
     hello: Hello,
-    /// By address, for each lane. One that has ended stays until it is replaced.
+    /// The connections of each lane, by address. A closed connection stays until it is replaced.
     links: [BTreeMap<String, Held>; 3],
 }
 
@@ -49,7 +49,7 @@ struct Held {
 }
 
 impl Held {
-    /// Also after a panic, which leaves the link as it was.
+    /// Returns whether the connection is closed. Also checks the task, because a panic does not mark the connection.
     fn has_ended(&self) -> bool {
         self.link.has_ended() || self.task.is_finished()
     }
@@ -62,29 +62,29 @@ impl Drop for Held {
 }
 
 impl Peers {
-    /// None yet.
+    /// Creates a client with no open connections.
     pub(crate) fn new(net: Arc<dyn Net>, hello: Hello, security: PeerSecurity) -> Self {
         let state = Mutex::new(State { hello, links: Default::default() });
         Self(Arc::new(Shared { net, security, state }))
     }
 
-    /// From now on says who calls in these words, on new connections: on the old ones it would still be who it was. Who
-    /// waits for an answer there waits in vain.
+    /// Sets the identity sent in future handshakes, and closes all connections, which used the old identity. Calls in
+    /// flight on them time out.
     pub(crate) fn set_hello(&self, hello: Hello) {
         *self.0.state.lock() = State { hello, links: Default::default() };
     }
 
-    /// Closes all connections. Who waits for an answer there waits in vain.
+    /// Closes all connections. Calls in flight on them time out.
     pub(crate) fn hang_up(&self) {
         self.0.state.lock().links = Default::default();
     }
 
-    /// Sends a request to whoever listens at `address` and waits for the answer, from within the runtime. Requests
-    /// overtake each other. If the future is dropped, or `timeout` has passed, the other side is told to stop.
+    /// Sends a request to `address` and waits for the response. Must be called inside a tokio runtime. Requests may
+    /// complete out of order. If the future is dropped or `timeout` passes, the request is cancelled on the server.
     ///
     /// # Errors
-    /// [`CallError`] says whether the request may have had its effect. Nothing is tried a second time; the next call
-    /// makes a new connection where one is needed.
+    /// [`CallError`] reports whether the request may have taken effect. There is no retry; the next call reconnects if
+    /// needed.
     pub(crate) async fn call(
         &self,
         address: &str,

@@ -1,4 +1,4 @@
-//! One connection to another node, from the first try to its end, and who waits for answers on it.
+//! One outgoing RPC connection, from connect to close, and the calls in flight on it.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -18,34 +18,34 @@ use crate::cluster::rpc::transport::{Net, Stream};
 use crate::net::task::first;
 use crate::platform::sync::plain::Mutex;
 
-/// How long it may take to reach a node and to be let in.
+/// The timeout for connecting to a node and completing the handshake.
 const CONNECT_MAX: Duration = Duration::from_secs(2);
-/// Of requests that wait to be written; more wait with their callers.
+/// The limit on request bytes queued for writing. Further callers wait (backpressure).
 const WAITING_BYTES_MAX: usize = 2 * FRAME_BYTES_MAX;
 
-/// A call that has no answer.
+/// The error of an RPC that got no response.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("no answer from {address}: {source}")]
+#[error("no response from {address}: {source}")]
 pub(crate) struct CallError {
-    /// Who was called.
+    /// The address that was called.
     pub(crate) address: String,
-    /// Whether the other side may have acted on the request.
+    /// True if the server may have received and executed the request.
     pub(crate) was_sent: bool,
     pub(crate) source: Failure,
 }
 
-/// Why there is no answer.
+/// The reason why an RPC got no response.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum Failure {
-    #[error("{0:?} were not enough")]
+    #[error("timed out after {0:?}")]
     Late(Duration),
     #[error(transparent)]
     Refused(Refusal),
     #[error("{0}")]
     Broken(Arc<io::Error>),
-    #[error("what worked on the request panicked there")]
+    #[error("the request handler panicked on the remote node")]
     Panicked,
-    #[error("a request of {bytes} bytes is too long, {FRAME_BYTES_MAX} are allowed; send it in parts")]
+    #[error("a request of {bytes} bytes exceeds the limit of {FRAME_BYTES_MAX}; split it")]
     TooLong {
         /// The request's length.
         bytes: usize,
@@ -58,23 +58,23 @@ impl From<io::Error> for Failure {
     }
 }
 
-/// A connection, which may be in the making.
+/// An outgoing connection to one node. It accepts calls while it is still connecting.
 #[derive(Debug)]
 pub(super) struct Link {
     address: String,
     outbox: UnboundedSender<Parcel>,
-    /// For requests that wait to be written; closed when the connection has ended.
+    /// The byte budget for requests queued for writing. Closed when the connection ends.
     room: Arc<Semaphore>,
-    /// Nothing is taken or waited for while it is held.
+    /// The calls in flight. No code waits or takes another lock while holding this one.
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// The number of the last request.
+    /// The correlation ID of the latest request.
     last: u64,
     waiting: BTreeMap<u64, Waiting>,
-    /// Why the connection is none any more.
+    /// The failure that closed the connection, if it is closed.
     end: Option<Failure>,
 }
 
@@ -85,7 +85,7 @@ struct Waiting {
 }
 
 impl Link {
-    /// One that somebody has yet to [`run`](Self::run), with what comes out of its outbox.
+    /// Creates a connection that is not started yet. Pass the returned receiver to [`run`](Self::run).
     pub(super) fn new(address: &str) -> (Arc<Self>, UnboundedReceiver<Parcel>) {
         let (outbox, parcels) = unbounded_channel();
         let room = Arc::new(Semaphore::new(WAITING_BYTES_MAX));
@@ -96,7 +96,7 @@ impl Link {
         self.room.is_closed()
     }
 
-    /// Sends a request and waits for its answer. Who stops waiting has it cancelled.
+    /// Sends a request and waits for the response. Dropping the future or timing out cancels the request.
     pub(super) async fn call(&self, request: Vec<u8>, patience: Duration) -> Result<Vec<u8>, CallError> {
         if request.len() > FRAME_BYTES_MAX {
             return Err(self.error(false, Failure::TooLong { bytes: request.len() }));
@@ -108,7 +108,7 @@ impl Link {
         }
     }
 
-    /// Connects, and carries requests and answers until the connection breaks.
+    /// Connects, then writes requests and reads responses until the connection fails.
     pub(super) async fn run(
         &self,
         net: Arc<dyn Net>,
@@ -124,7 +124,7 @@ impl Link {
             std::mem::take(&mut state.waiting)
         };
         for Waiting { answer, was_sent } in waiting.into_values() {
-            // Who no longer waits has withdrawn.
+            // The send fails only if the caller has stopped waiting.
             let _ = answer.send(Err(self.error(was_sent, failure.clone())));
         }
     }
@@ -142,8 +142,7 @@ impl Link {
             introduce(&mut *stream, hello).await?.map_err(Failure::Refused)?;
             Ok::<_, Failure>(stream)
         };
-        let late =
-            || io::Error::new(io::ErrorKind::TimedOut, format!("it could not be reached within {CONNECT_MAX:?}"));
+        let late = || io::Error::new(io::ErrorKind::TimedOut, format!("could not connect within {CONNECT_MAX:?}"));
         let stream = timeout(CONNECT_MAX, connecting).await.map_err(|_| late())??;
         let (reading, writing) = split(stream);
         let reading = self.read(FrameReader::new(reading, security.integrity()));
@@ -160,17 +159,17 @@ impl Link {
                 Kind::Answer => Ok(body),
                 Kind::Failed => Err(self.error(true, Failure::Panicked)),
                 Kind::Request | Kind::Cancel => {
-                    return Err(io::Error::new(io::ErrorKind::InvalidData, "it asks where it was to answer"));
+                    return Err(io::Error::new(io::ErrorKind::InvalidData, "the server sent a client-only frame"));
                 }
             };
-            // Of a request that was withdrawn nobody waits for the answer.
+            // Ignore the response to a cancelled request.
             if let Some(waiting) = self.state.lock().waiting.remove(&correlation) {
                 let _ = waiting.answer.send(answer);
             }
         }
     }
 
-    /// Whether a frame is still to be written. From here on the other side may have it.
+    /// Returns whether a queued frame should still be written. If so, marks its request as sent.
     fn is_wanted(&self, frame: &Frame) -> bool {
         if frame.kind != Kind::Request {
             return true;
@@ -185,7 +184,7 @@ impl Link {
     }
 }
 
-/// Somebody who waits for an answer, or for the room to ask.
+/// A call that is waiting for queue capacity or for its response. Dropping it cancels the request.
 struct Question<'a> {
     link: &'a Link,
     correlation: u64,
@@ -201,7 +200,7 @@ impl<'a> Question<'a> {
     async fn ask(&self, request: Vec<u8>) -> Result<Vec<u8>, CallError> {
         let Self { link, correlation } = *self;
         let frame = Frame { kind: Kind::Request, correlation, body: request };
-        // It fails where the link has ended, as the state says.
+        // This fails only if the connection has closed, which the state check below reports.
         let room = Arc::clone(&link.room).acquire_many_owned(frame.cost()).await.ok();
         let (answer, answered) = oneshot::channel();
         {
@@ -211,12 +210,12 @@ impl<'a> Question<'a> {
             }
             state.waiting.insert(correlation, Waiting { answer, was_sent: false });
         }
-        // Where the link ends at this moment, whoever ends it answers.
+        // If the connection is closing right now, `run` completes this call with the error.
         let _ = link.outbox.send((frame, room));
-        answered.await.expect("whoever takes the other half out answers, and nobody else drops it")
+        answered.await.expect("a pending call is completed before its sender is dropped")
     }
 
-    /// Stops waiting; says whether the other side may have the request, and has it told.
+    /// Cancels the call, and notifies the server if the request was sent. Returns whether it was sent.
     fn withdraw(&self) -> bool {
         let waiting = self.link.state.lock().waiting.remove(&self.correlation);
         let was_sent = waiting.is_some_and(|waiting| waiting.was_sent);

@@ -1,23 +1,23 @@
-//! What nodes say to each other after their greeting: frames, which both sides send when they like.
+//! RPC framing. After the handshake, either side may send a frame at any time.
 //!
 //! ```text
 //! frame   length u32 │ crc u32 │ kind u8 │ correlation u64 │ `length` bytes
 //! ```
 //!
-//! | kind | | sent by | bytes |
+//! | kind | meaning | sent by | bytes |
 //! |---|---|---|---|
-//! | 0 | alive: nothing else was to be sent for a second | both | none |
-//! | 1 | a request, under a number of its own | the caller | the request |
-//! | 2 | the answer to the request of that number | the other side | the answer |
-//! | 3 | there is no answer: what worked on it broke | the other side | none |
-//! | 4 | the answer to the request of that number is no longer wanted | the caller | none |
+//! | 0 | keepalive, sent after one idle second | both | none |
+//! | 1 | a request, with a new correlation ID | the client | the request |
+//! | 2 | the response to the request with that ID | the server | the response |
+//! | 3 | the handler of the request with that ID panicked | the server | none |
+//! | 4 | cancels the request with that ID | the client | none |
 //!
 //! All numbers are little-endian. A frame is valid if and only if (1) `length` is at most [`FRAME_BYTES_MAX`], (2) the
-//! kind is one of these, and (3) `crc` is the CRC-32C of the frame with zeros in its place, or 0 over TLS. Behind one
-//! that is not valid nothing is read: nobody knows where the next would begin.
+//! kind is one of these, and (3) `crc` is the CRC-32C of the frame with zeros in its place, or 0 over TLS. An invalid
+//! frame closes the connection, because the start of the next frame is unknown.
 //!
-//! Whoever hears nothing for [`SILENCE_MAX`] takes the other side for gone. TCP alone notices that after minutes, and
-//! carries on after a cut only when its next try is due.
+//! A side that receives nothing for [`SILENCE_MAX`] treats the peer as dead. TCP alone takes minutes to notice, and after
+//! a network partition it resumes only at its next retransmission.
 
 use std::convert::Infallible;
 use std::io::{self, IoSlice};
@@ -31,17 +31,17 @@ use tokio::time::timeout;
 
 use crate::cluster::rpc::security::Integrity;
 
-/// The longest request, and the longest answer.
+/// The maximum size of a request or response body.
 pub(super) const FRAME_BYTES_MAX: usize = 8 << 20;
-/// After so long without a frame to send, a sign of life is sent.
+/// The idle time after which a keepalive frame is sent.
 const ALIVE_EVERY: Duration = Duration::from_secs(1);
-/// After so long without a byte, the other side is gone.
+/// The time without incoming data after which the peer is considered dead.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// The slowest that a long frame may come, in bytes a second.
+/// The slowest accepted transfer rate of a large frame, in bytes per second.
 const RATE_MIN: usize = 64 << 10;
-/// Room for what was announced and has not come: as long as nothing does, the machine has not given it yet.
+/// The initial allocation for a frame body that has not arrived yet. The OS commits the pages only as data arrives.
 const AHEAD: usize = 1 << 20;
-/// Frames in one call to the system.
+/// The maximum number of frames in one vectored write.
 const FRAMES_AT_ONCE: usize = 32;
 
 const HEAD_BYTES: usize = 17;
@@ -65,23 +65,24 @@ pub(super) struct Frame {
     pub(super) body: Vec<u8>,
 }
 
-/// A frame that waits to be written, and its place among those that may wait.
+/// A frame queued for writing, with the permit that accounts for its size.
 pub(super) type Parcel = (Frame, Option<OwnedSemaphorePermit>);
 
 impl Frame {
-    /// Without bytes.
+    /// Creates a frame with an empty body.
     pub(super) fn bare(kind: Kind, correlation: u64) -> Self {
         Self { kind, correlation, body: Vec::new() }
     }
 
-    /// What it takes of the room for frames: also one without bytes takes some.
+    /// Returns the bytes that this frame counts against a connection's budget. A minimum bounds the number of small
+    /// frames.
     pub(super) fn cost(&self) -> u32 {
         const COST_MIN: usize = 32 << 10;
-        u32::try_from(self.body.len().max(COST_MIN)).expect("it is no longer than a frame may be")
+        u32::try_from(self.body.len().max(COST_MIN)).expect("the body is within the frame size limit")
     }
 
     fn head(&self, integrity: Integrity) -> [u8; HEAD_BYTES] {
-        let length = u32::try_from(self.body.len()).expect("it is no longer than a frame may be");
+        let length = u32::try_from(self.body.len()).expect("the body is within the frame size limit");
         let mut head = [0; HEAD_BYTES];
         head[..CRC_AT].copy_from_slice(&length.to_le_bytes());
         head[KIND_AT] = self.kind as u8;
@@ -92,7 +93,7 @@ impl Frame {
     }
 }
 
-/// Of a head that has zeros where the checksum belongs.
+/// Computes a frame's CRC-32C, or returns 0 over TLS. The checksum field in `head` must be zero.
 fn checksum(head: &[u8; HEAD_BYTES], body: &[u8], integrity: Integrity) -> u32 {
     if integrity == Integrity::Sealed {
         return 0;
@@ -103,7 +104,7 @@ fn checksum(head: &[u8; HEAD_BYTES], body: &[u8], integrity: Integrity) -> u32 {
     u32::try_from(digest.finalize()).expect("a CRC-32C has 32 bits")
 }
 
-/// The frames that arrive on a connection.
+/// A reader of the frames that arrive on a connection.
 #[derive(Debug)]
 pub(super) struct FrameReader<R> {
     stream: BufReader<R>,
@@ -115,18 +116,19 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Self { stream: BufReader::new(stream), integrity }
     }
 
-    /// The next frame.
+    /// Reads the next frame.
     ///
     /// # Errors
-    /// Also when the other side has closed the connection, is silent, or sends what is no frame.
+    /// An I/O error, or the peer closed the connection, timed out or sent an invalid frame.
     pub(super) async fn next(&mut self) -> io::Result<Frame> {
         let mut head = [0; HEAD_BYTES];
         unless_silent(self.stream.read_exact(&mut head)).await?;
-        let word = |at| u32::from_le_bytes(*head[at..].first_chunk().expect("a head is longer"));
+        let word = |at| u32::from_le_bytes(*head[at..].first_chunk().expect("the field is inside the header"));
         let (length, crc) = (usize::try_from(word(0)).unwrap_or(usize::MAX), word(CRC_AT));
-        let correlation = u64::from_le_bytes(*head[CORRELATION_AT..].first_chunk().expect("it ends there"));
+        let correlation =
+            u64::from_le_bytes(*head[CORRELATION_AT..].first_chunk().expect("the header ends with the ID"));
         if length > FRAME_BYTES_MAX {
-            return Err(garbled(format!("it announces {length} bytes, and {FRAME_BYTES_MAX} are allowed")));
+            return Err(garbled(format!("length {length} exceeds the limit of {FRAME_BYTES_MAX} bytes")));
         }
         let kind = match head[KIND_AT] {
             0 => Kind::Alive,
@@ -134,13 +136,13 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             2 => Kind::Answer,
             3 => Kind::Failed,
             4 => Kind::Cancel,
-            kind => return Err(garbled(format!("there is no kind {kind}"))),
+            kind => return Err(garbled(format!("unknown frame kind {kind}"))),
         };
         let patience = SILENCE_MAX + Duration::from_secs((length / RATE_MIN) as u64);
         let body = timeout(patience, self.body(length)).await??;
         head[CRC_AT..KIND_AT].fill(0);
         if crc != checksum(&head, &body, self.integrity) {
-            return Err(garbled("its checksum does not hold".into()));
+            return Err(garbled("checksum mismatch".into()));
         }
         Ok(Frame { kind, correlation, body })
     }
@@ -161,10 +163,10 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 }
 
-/// Writes the frames that come out of `outbox` and are still wanted when their turn has come.
+/// Writes the frames from `outbox`, skipping those that `is_wanted` rejects, and sends keepalives when idle.
 ///
 /// # Errors
-/// When the connection is broken; before that it does not end.
+/// The error that broke the connection. The function does not return otherwise.
 pub(super) async fn write(
     mut stream: impl AsyncWrite + Unpin,
     integrity: Integrity,
@@ -200,12 +202,12 @@ async fn write_all(stream: &mut (impl AsyncWrite + Unpin), integrity: Integrity,
 
 async fn unless_silent<T>(reading: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(SILENCE_MAX, reading).await.unwrap_or_else(|_| {
-        Err(io::Error::new(io::ErrorKind::TimedOut, format!("nothing was heard for {SILENCE_MAX:?}")))
+        Err(io::Error::new(io::ErrorKind::TimedOut, format!("the peer sent nothing for {SILENCE_MAX:?}")))
     })
 }
 
 fn garbled(reason: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the other side sent a frame that is of no use: {reason}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("the peer sent an invalid frame: {reason}"))
 }
 
 #[cfg(test)]
@@ -215,7 +217,7 @@ mod tests {
     use tokio::io::duplex;
     use tokio::sync::mpsc::unbounded_channel;
 
-    /// Runs on a clock that jumps to the next deadline when everybody waits.
+    /// Runs a test on a paused clock, which jumps to the next deadline when all tasks are idle.
     fn run<T>(test: impl Future<Output = T>) -> T {
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(test)
     }
@@ -225,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_that_lies_takes_no_memory_and_no_more_time_than_silence() {
+    fn false_frame_length_is_rejected_or_times_out() {
         let mut head = Frame::bare(Kind::Request, 1).head(Integrity::Checksums);
         head[..CRC_AT].copy_from_slice(&u32::MAX.to_le_bytes());
         let refused = run(FrameReader::new(&head[..], Integrity::Checksums).next()).unwrap_err();
@@ -241,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_on_which_nothing_is_said_stays_alive() {
+    fn idle_connection_sends_keepalives() {
         run(async {
             let (here, there) = duplex(100);
             let (outbox, parcels) = unbounded_channel();
@@ -270,9 +272,9 @@ mod tests {
     }
 
     proptest! {
-        /// However the network cuts them.
+        /// Frames are decoded correctly however the stream is split into reads.
         #[test]
-        fn frames_come_out_as_they_went_in(frames in prop::collection::vec(any_frame(), 1..9), cut in 10_usize..2000) {
+        fn frames_round_trip(frames in prop::collection::vec(any_frame(), 1..9), cut in 10_usize..2000) {
             let found = run(async {
                 let (here, there) = duplex(cut);
                 let (outbox, parcels) = unbounded_channel();
@@ -291,7 +293,7 @@ mod tests {
         }
 
         #[test]
-        fn a_frame_with_a_byte_changed_is_none(frame in any_frame(), at in any::<prop::sample::Index>(), by in 1_u8..) {
+        fn frame_with_changed_byte_is_rejected(frame in any_frame(), at in any::<prop::sample::Index>(), by in 1_u8..) {
             let mut bytes = bytes_of(&frame, Integrity::Checksums);
             let at = at.index(bytes.len());
             bytes[at] ^= by;
@@ -299,7 +301,7 @@ mod tests {
         }
 
         #[test]
-        fn strange_bytes_do_no_harm(kind in 0_u8..6, length in 0_u32..100, bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+        fn arbitrary_bytes_do_not_panic(kind in 0_u8..6, length in 0_u32..100, bytes in prop::collection::vec(any::<u8>(), 0..300)) {
             let head = [&length.to_le_bytes()[..], &[0; 4], &[kind]].concat();
             let bytes = [head, bytes].concat();
             let mut reader = FrameReader::new(&bytes[..], Integrity::Sealed);

@@ -1,13 +1,13 @@
-//! The first words on a connection between nodes: who calls, and whether it is let in.
+//! The RPC handshake: the client identifies itself, and the server accepts or rejects the connection.
 //!
 //! ```text
-//! greeting   magic "HWPR" │ version u16 │ length u16 │ `length` bytes
-//!   of the caller                                      cluster u128 │ node u64
-//!   in answer                                          verdict u8 │ detail u128
+//! handshake  magic "HWPR" │ version u16 │ length u16 │ `length` bytes
+//!   client hello                                       cluster u128 │ node u64
+//!   server reply                                       verdict u8 │ detail u128
 //! ```
 //!
-//! All numbers are little-endian. The first eight bytes are the same in every version, so that two that do not know each
-//! other can still say so. A later version may add bytes at the end; what is not known here is passed over.
+//! All numbers are little-endian. The first eight bytes have the same layout in every version, so that incompatible
+//! peers can report the mismatch. A later version may append bytes, which this version skips.
 
 use std::io;
 
@@ -16,9 +16,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use crate::cluster::rpc::transport::Stream;
 
 const MAGIC: [u8; 4] = *b"HWPR";
-/// Of greetings and frames together.
+/// The protocol version, which covers both the handshake and the frames.
 const VERSION: u16 = 3;
-/// The longest greeting that is read: whoever sends it was not let in yet.
+/// The maximum size of a handshake message. It is small because the sender has not been accepted yet.
 const LENGTH_MAX: u16 = 1016;
 
 const ADMITTED: u8 = 0;
@@ -26,12 +26,12 @@ const OTHER_VERSION: u8 = 1;
 const OTHER_CLUSTER: u8 = 2;
 const REMOVED: u8 = 3;
 
-/// Who calls.
+/// The identity that a client sends in the handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Hello {
-    /// 0 until the node knows its cluster.
+    /// The caller's cluster ID, or 0 if it has none yet.
     pub(crate) cluster: u128,
-    /// 0 until the cluster has given the node an id. [`VISITOR`](Self::VISITOR) for who is none and never will be.
+    /// The caller's node ID, or 0 if it has none yet. A cluster client sends [`CLIENT`](Self::CLIENT).
     pub(crate) node: u64,
 }
 
@@ -39,29 +39,29 @@ impl Hello {
     pub(crate) const VISITOR: u64 = u64::MAX;
 }
 
-/// Why a node is not let in. Trying again does not help.
+/// The reason why a server rejected a handshake. Retrying does not help.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error(
-        "it speaks version {version} of what nodes say to each other, this node version {VERSION}; update the older"
+        "the peer uses cluster protocol version {version}, but this node uses version {VERSION}; update the older one"
     )]
     OtherVersion {
-        /// The version of the node that refuses.
+        /// The protocol version of the rejecting node.
         version: u16,
     },
     #[error(
-        "it belongs to cluster {cluster:032x}, and a node stays with its cluster for ever: check the addresses, or join with an empty data directory"
+        "the peer belongs to cluster {cluster:032x}, and a node cannot change clusters; check the addresses, or join with an empty data directory"
     )]
     OtherCluster {
-        /// The cluster of the node that refuses.
+        /// The cluster ID of the rejecting node.
         cluster: u128,
     },
-    #[error("this node was removed from the cluster, which never uses an id again: join with an empty data directory")]
+    #[error("this node was removed from the cluster and its ID cannot be reused; join with an empty data directory")]
     Removed,
 }
 
 impl Refusal {
-    /// Verdict and detail.
+    /// Returns the `verdict` and `detail` fields of the handshake reply.
     fn encode(self) -> (u8, u128) {
         match self {
             Self::OtherVersion { version } => (OTHER_VERSION, version.into()),
@@ -71,9 +71,9 @@ impl Refusal {
     }
 }
 
-/// Says who calls, and hears whether it is let in.
+/// Performs the client side of the handshake. The inner result is the server's verdict.
 pub(super) async fn introduce(stream: &mut dyn Stream, hello: Hello) -> io::Result<Result<(), Refusal>> {
-    // Where the other side has closed already, reading fails as well, and may say why: TLS tells it so.
+    // Ignore a write error. If the server has closed the connection, the read fails too and may carry a TLS alert.
     let _ = send(stream, &[&hello.cluster.to_le_bytes()[..], &hello.node.to_le_bytes()].concat()).await;
     let (version, answer) = receive(stream).await?;
     let Some(([verdict], detail)) = answer.split_first_chunk() else { return Err(garbled("it is too short")) };
@@ -85,14 +85,14 @@ pub(super) async fn introduce(stream: &mut dyn Stream, hello: Hello) -> io::Resu
         OTHER_VERSION => Ok(Err(Refusal::OtherVersion { version })),
         OTHER_CLUSTER => Ok(Err(Refusal::OtherCluster { cluster: detail })),
         REMOVED => Ok(Err(Refusal::Removed)),
-        _ => Err(garbled("it refuses for a reason that this version does not know")),
+        _ => Err(garbled("it rejects the connection with an unknown code")),
     }
 }
 
-/// Hears who calls, and says whether it is let in.
+/// Performs the server side of the handshake and returns the client's identity.
 ///
 /// # Errors
-/// Also when it is not.
+/// An I/O error, a malformed handshake, or `PermissionDenied` if the client is rejected.
 pub(super) async fn receive_caller(
     stream: &mut dyn Stream,
     admits: impl FnOnce(&Hello) -> Result<(), Refusal>,
@@ -113,17 +113,17 @@ fn decode_hello(bytes: &[u8]) -> io::Result<Hello> {
 }
 
 async fn send(stream: &mut dyn Stream, bytes: &[u8]) -> io::Result<()> {
-    let length = u16::try_from(bytes.len()).expect("greetings are short");
+    let length = u16::try_from(bytes.len()).expect("a handshake message fits a u16 length");
     stream.write_all(&[&MAGIC[..], &VERSION.to_le_bytes(), &length.to_le_bytes(), bytes].concat()).await?;
     stream.flush().await
 }
 
-/// The other side's version and what it says.
+/// Reads a handshake message and returns the peer's protocol version and the payload.
 async fn receive(stream: &mut dyn Stream) -> io::Result<(u16, Vec<u8>)> {
     let mut magic = [0; MAGIC.len()];
     stream.read_exact(&mut magic).await?;
     if magic != MAGIC {
-        return Err(garbled("it is not a node's; perhaps one side speaks TLS and the other does not"));
+        return Err(garbled("wrong magic number; check the port, and that both sides use TLS or neither does"));
     }
     let (version, length) = (stream.read_u16_le().await?, stream.read_u16_le().await?);
     if length > LENGTH_MAX {
@@ -135,5 +135,5 @@ async fn receive(stream: &mut dyn Stream) -> io::Result<(u16, Vec<u8>)> {
 }
 
 fn garbled(reason: &'static str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the other side's greeting is of no use: {reason}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("the peer sent an invalid handshake: {reason}"))
 }

@@ -1,13 +1,15 @@
-//! The links between the nodes of a cluster: requests and answers, whose bytes are others' business.
+//! Node-to-node RPC: multiplexed requests and responses with opaque payloads.
 //!
-//! [`Peers`] calls other nodes, [`serve`] answers them. A node has two connections to each other node that it calls, one
-//! for each [`Lane`], so that a heartbeat never stands behind a megabyte. Nothing here knows what is talked about.
+//! [`RpcClient`] sends requests and [`serve`] handles them. A client opens one connection per [`Lane`] to each node, so
+//! that a heartbeat never waits behind a large request. `transport` abstracts the sockets, `security` adds TLS,
+//! `handshake` and `frame` define the wire format, and `connection` tracks the calls in flight.
 //!
-//! **P-1** A call ends: with its answer, after its time, or when its connection breaks, which is noticed within
-//! [`SILENCE_MAX`](frame::SILENCE_MAX) also where nobody says so.
-//! **P-2** Where a call failed with `was_sent` false, the other side has not heard of it.
-//! **P-3** What is held for others is bounded, and grows with what has come, never with what was announced.
-//! **P-4** Time is the runtime's, and nothing is left to chance: with the same seed a simulated run is the same run.
+//! - **RPC-1** Every call ends: with a response, a timeout or a broken connection. A broken connection is detected
+//!   within [`SILENCE_MAX`](frame::SILENCE_MAX), even if TCP reports nothing.
+//! - **RPC-2** If a call fails with `was_sent` false, the server has not received the request.
+//! - **RPC-3** The memory held for a peer is bounded, and grows with the bytes received, never with a declared length.
+//! - **RPC-4** All timers use the runtime's clock and nothing is random, so a simulation with the same seed repeats
+//!   exactly.
 
 pub(crate) mod transport;
 mod security;

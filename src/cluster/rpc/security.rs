@@ -1,4 +1,4 @@
-//! How a connection between nodes is protected.
+//! Encryption and authentication of RPC connections.
 
 use std::io;
 
@@ -11,23 +11,23 @@ use crate::cluster::rpc::transport::host;
 #[cfg(feature = "tls")]
 use crate::net::security::tls::{ClientAuth, Tls};
 
-/// Whom a node believes to be another.
+/// The way in which nodes authenticate each other.
 #[derive(Clone, Debug)]
 pub(crate) enum PeerSecurity {
-    /// Whoever shows a certificate that the authorities have signed, and is reached under a name that stands in it. Both
-    /// sides ask for one. The authorities must sign for nodes only: who has a certificate of theirs is one.
+    /// Mutual TLS. Both sides need a certificate signed by a trusted CA, and the server's must match the host name that
+    /// was dialled. The CAs must sign only for nodes, because any holder of such a certificate can act as one.
     #[cfg(feature = "tls")]
     Tls(Tls),
-    /// Whoever comes. For a network in which nobody else is, and for tests.
+    /// No encryption or authentication. For trusted private networks and tests.
     Insecure,
 }
 
-/// What tells that bytes have arrived as they were sent.
+/// The mechanism that detects corruption of frames in transit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Integrity {
     /// A CRC-32C in each frame.
     Checksums,
-    /// TLS, which does more.
+    /// TLS record authentication, which makes a checksum unnecessary.
     Sealed,
 }
 
@@ -40,7 +40,7 @@ impl PeerSecurity {
         }
     }
 
-    /// Of a connection made to `address`.
+    /// Secures an outgoing connection to `address`, with a TLS handshake if TLS is configured.
     pub(super) async fn connect(&self, stream: Box<dyn Stream>, address: &str) -> io::Result<Box<dyn Stream>> {
         match (self, address) {
             #[cfg(feature = "tls")]
@@ -53,7 +53,7 @@ impl PeerSecurity {
         }
     }
 
-    /// Of a connection that was taken.
+    /// Secures an accepted connection, with a TLS handshake if TLS is configured.
     pub(super) async fn accept(&self, stream: Box<dyn Stream>) -> io::Result<Box<dyn Stream>> {
         match self {
             #[cfg(feature = "tls")]

@@ -1,7 +1,8 @@
-//! The other end of the calls: takes connections from nodes, and has their requests answered.
+//! The RPC server: accepts connections and passes their requests to a [`Service`].
 //!
-//! Each request is a task, so that a slow one holds up no other; it ends when its caller no longer waits. Who sends more
-//! than may be worked on, or does not read what it asked for, is no longer read from, and so holds up itself.
+//! Each request runs in its own task, so a slow one does not block others, and is aborted when the client cancels it.
+//! If a client has too many requests in flight or does not read its responses, the server stops reading from that
+//! connection (backpressure).
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -22,40 +23,41 @@ use crate::cluster::rpc::security::PeerSecurity;
 use crate::cluster::rpc::transport::{Acceptor, BoxFuture, Stream};
 use crate::net::task::{Panicked, caught, first};
 
-/// For whoever connects to say who it is.
+/// The time that a new connection has to complete the TLS and RPC handshakes.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
-/// How long accepting waits after it failed: mostly no descriptor is left, and the next try would fail as well.
+/// The backoff after a failed accept. The usual cause is a lack of file descriptors, so an immediate retry would fail
+/// too.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
-/// Of one connection's requests that are worked on, and answers that it has not read.
+/// The per-connection limit on the bytes of requests being handled and responses not yet written.
 const FLIGHT_BYTES_MAX: usize = 4 * FRAME_BYTES_MAX;
 
-/// What answers requests.
+/// The handler of an RPC server's requests.
 pub(crate) trait Service: Send + Sync + 'static {
-    /// The answer to a request, of 8 MiB at most. Dropped where it stands when the caller no longer waits. A panic is the
-    /// caller's to hear of, and nobody else's.
+    /// Handles a request and returns the response, which must not exceed 8 MiB. The future is dropped if the client
+    /// cancels the call. A panic fails only this call.
     ///
-    /// A connection may have a thousand short requests worked on at once. Who gives long answers to such has to see to
-    /// it that they are not all made at once: what is held back here are the requests behind them.
+    /// One connection may have about a thousand small requests in flight. If these produce large responses, the service
+    /// must limit how many it builds at once, because the server only holds back later requests.
     fn call(self: Arc<Self>, from: Caller, request: Vec<u8>) -> BoxFuture<'static, Vec<u8>>;
 
-    /// Whether a caller is let in.
+    /// Decides whether to accept a client's handshake.
     fn admits(&self, hello: &Hello) -> Result<(), Refusal>;
 }
 
-/// Who calls.
+/// The address and identity of the client that sent a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Caller {
     pub(crate) address: SocketAddr,
-    /// What it says of itself. That it is a node at all, its certificate has proved where there is TLS.
+    /// The identity that the client claims. With TLS, its certificate proves only that a trusted CA has signed it.
     pub(crate) hello: Hello,
 }
 
-/// How many connections are taken; one more is closed at once. Visitors may have half of them: so many programs that use
-/// a cluster do not keep its nodes from each other.
+/// The connection limits of the RPC server, which closes excess connections immediately. Cluster clients may use at
+/// most half of each limit, so that they cannot lock out the nodes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     pub(crate) connections: usize,
-    /// From one address: a stranger who has only one cannot keep the nodes out.
+    /// The limit per IP address, so that a single host cannot lock out the nodes.
     pub(crate) connections_per_address: usize,
 }
 
@@ -65,10 +67,10 @@ impl Default for Limits {
     }
 }
 
-/// Room for visitors: in all, and at their address.
+/// The connection permits for cluster clients: the total, and those for the client's IP address.
 type VisitorsRoom = [Arc<Semaphore>; 2];
 
-/// Answers whoever comes, until it is dropped; then all connections are closed.
+/// Accepts and serves connections until the future is dropped, which closes all of them.
 pub(crate) async fn serve(
     mut acceptor: Box<dyn Acceptor>,
     service: Arc<dyn Service>,
@@ -82,7 +84,7 @@ pub(crate) async fn serve(
     loop {
         let accepted = acceptor.accept().await;
         while let Some(left) = connections.try_join_next() {
-            let left = left.expect("its panics are caught, and nobody aborts it");
+            let left = left.expect("connection tasks catch panics and are never aborted");
             match by_address.remove(&left) {
                 None | Some((1, _)) => {}
                 Some((there, room)) => drop(by_address.insert(left, (there - 1, room))),
@@ -92,7 +94,7 @@ pub(crate) async fn serve(
             sleep(ACCEPT_PAUSE).await;
             continue;
         };
-        // An IPv4 node has one address, also where the acceptor speaks IPv6.
+        // Map IPv4-mapped IPv6 addresses to IPv4, so that each host is counted once.
         let ip = address.ip().to_canonical();
         let known = by_address.get(&ip).cloned();
         let (there, room) = known.unwrap_or_else(|| (0, half(limits.connections_per_address)));
@@ -103,14 +105,14 @@ pub(crate) async fn serve(
         let room = [Arc::clone(&for_visitors), room];
         let (service, security) = (Arc::clone(&service), security.clone());
         connections.spawn(async move {
-            // The caller hears why it was closed, or has closed it.
+            // The error can be ignored: the client has either closed the connection or sees the failure itself.
             let _ = caught(converse(stream, address, service, &security, &room)).await;
             ip
         });
     }
 }
 
-/// Answers one caller.
+/// Performs the handshake on one connection, then serves its requests until it fails.
 async fn converse(
     stream: Box<dyn Stream>,
     address: SocketAddr,
@@ -135,25 +137,25 @@ async fn converse(
     first(reading, frame::write(writing, security.integrity(), parcels, |_| true)).await
 }
 
-/// Where one caller's requests are worked on.
+/// The shared state of the request tasks of one connection.
 #[derive(Clone)]
 struct Desk {
     service: Arc<dyn Service>,
     caller: Caller,
-    /// For requests that are worked on, and for answers until they are written.
+    /// The byte budget for requests being handled and for responses not yet written.
     room: Arc<Semaphore>,
     outbox: UnboundedSender<Parcel>,
 }
 
 impl Desk {
     async fn read(&self, mut frames: FrameReader<ReadHalf<Box<dyn Stream>>>) -> io::Result<Infallible> {
-        // Dropped with the connection, and what is worked on with it.
+        // Dropping this set with the connection aborts the requests in flight.
         let mut working = JoinSet::new();
         let mut by_correlation = BTreeMap::new();
         loop {
             let frame = frames.next().await?;
             while let Some(done) = working.try_join_next() {
-                // One that was cancelled is gone from there.
+                // A cancelled task has already been removed from the map.
                 done.ok().and_then(|correlation| by_correlation.remove(&correlation));
             }
             match frame.kind {
@@ -169,35 +171,35 @@ impl Desk {
                     }
                 }
                 Kind::Answer | Kind::Failed => {
-                    return Err(io::Error::new(io::ErrorKind::InvalidData, "it answers where it was to ask"));
+                    return Err(io::Error::new(io::ErrorKind::InvalidData, "the client sent a server-only frame"));
                 }
             }
         }
     }
 
-    /// Returns the request's number, for whoever keeps the list.
+    /// Handles one request and queues the response. Returns the correlation ID, so that the reader can forget the task.
     async fn answer(self, request: Frame, place: OwnedSemaphorePermit) -> u64 {
         let correlation = request.correlation;
         let answering = async {
             let answer = Arc::clone(&self.service).call(self.caller, request.body).await;
-            assert!(answer.len() <= FRAME_BYTES_MAX, "an answer of {} bytes, {FRAME_BYTES_MAX} allowed", answer.len());
+            assert!(answer.len() <= FRAME_BYTES_MAX, "response of {} bytes exceeds {FRAME_BYTES_MAX}", answer.len());
             answer
         };
         let frame = match caught(answering).await {
             Ok(body) => Frame { kind: Kind::Answer, correlation, body },
             Err(Panicked) => Frame::bare(Kind::Failed, correlation),
         };
-        // Before the answer's: two that hold one and wait for another would wait for ever.
+        // Release the request's permit first: tasks that held one permit while waiting for another could deadlock.
         drop(place);
         let place = self.place(&frame).await;
-        // Nobody reads it where the connection has ended.
+        // The send fails only if the connection has closed.
         let _ = self.outbox.send((frame, Some(place)));
         correlation
     }
 
     async fn place(&self, frame: &Frame) -> OwnedSemaphorePermit {
         let room = Arc::clone(&self.room).acquire_many_owned(frame.cost()).await;
-        room.expect("nobody closes it")
+        room.expect("the semaphore is never closed")
     }
 }
 
@@ -211,7 +213,7 @@ mod tests {
     const ANSWER_BYTES: usize = 64 << 10;
     const REQUESTS: usize = 3000;
 
-    /// Gives long answers, and counts them.
+    /// A service that returns large responses and counts the requests.
     struct Generous(AtomicUsize);
 
     impl Service for Generous {
@@ -226,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_read_is_not_read_from_until_it_does() {
+    fn client_that_stops_reading_gets_backpressure() {
         let test = async {
             let service = Arc::new(Generous(AtomicUsize::new(0)));
             let (mut greedy, stream) = duplex(1 << 20);
@@ -244,10 +246,13 @@ mod tests {
             }
             let integrity = PeerSecurity::Insecure.integrity();
             tokio::spawn(frame::write(writing, integrity, parcels, |_| true));
-            // The clock jumps when nothing is left to be done.
+            // The paused clock advances only once all tasks are idle.
             sleep(Duration::from_secs(60)).await;
             let begun = service.0.load(Ordering::Relaxed);
-            assert!((100..REQUESTS / 2 + 100).contains(&begun), "{begun} were answered for nobody");
+            assert!(
+                (100..REQUESTS / 2 + 100).contains(&begun),
+                "{begun} requests were handled while no response was read"
+            );
 
             let mut frames = FrameReader::new(reading, integrity);
             let mut answers = 0;

@@ -1,7 +1,7 @@
-//! Calls between simulated hosts: what is answered, what is cut off, and what the caller is told of it.
+//! Tests of RPCs between simulated hosts: responses, broken connections and the errors that callers get.
 //!
-//! What goes wrong here in the field: a heartbeat that is late, a request done twice because somebody thought that it was
-//! not sent, a node that hangs on a dead connection, a stranger who is taken for a node.
+//! They guard against late heartbeats, a request that runs twice because it was reported as not sent, a node that hangs
+//! on a dead connection, and an untrusted peer that is accepted as a node.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -24,10 +24,10 @@ const CLUSTER: u128 = 7;
 const SERVER: &str = "server:7400";
 const LONG: Duration = Duration::from_secs(3600);
 
-/// Does what the first letter of a request says.
+/// A test service that chooses its behaviour by the first byte of the request.
 #[derive(Default)]
 struct Clerk {
-    /// Somebody waits for an answer that never comes, or no longer does.
+    /// Notified when a request that never completes has started. `has_stopped` is notified when it is cancelled.
     has_begun: Notify,
     has_stopped: Notify,
 }
@@ -91,7 +91,7 @@ fn simulate(clerk: &Arc<Clerk>, security: PeerSecurity, client: impl Future<Outp
 }
 
 #[test]
-fn many_calls_share_a_connection_and_each_gets_its_own_answer() {
+fn concurrent_calls_share_one_connection() {
     simulate(&Arc::default(), PeerSecurity::Insecure, async {
         let peers = peers(PeerSecurity::Insecure);
         let mut calls = JoinSet::new();
@@ -116,7 +116,7 @@ fn many_calls_share_a_connection_and_each_gets_its_own_answer() {
 }
 
 #[test]
-fn a_call_that_was_cut_off_says_whether_it_may_have_had_its_effect() {
+fn interrupted_call_reports_whether_it_was_sent() {
     let clerk = Arc::<Clerk>::default();
     simulate(&clerk.clone(), PeerSecurity::Insecure, async move {
         let peers = peers(PeerSecurity::Insecure);
@@ -136,7 +136,7 @@ fn a_call_that_was_cut_off_says_whether_it_may_have_had_its_effect() {
 }
 
 #[test]
-fn who_no_longer_waits_has_the_work_stopped() {
+fn timed_out_or_dropped_call_cancels_handler() {
     let clerk = Arc::<Clerk>::default();
     simulate(&clerk.clone(), PeerSecurity::Insecure, async move {
         let peers = peers(PeerSecurity::Insecure);
@@ -155,7 +155,7 @@ fn who_no_longer_waits_has_the_work_stopped() {
 }
 
 #[test]
-fn a_panic_is_told_to_its_caller_and_to_nobody_else() {
+fn handler_panic_fails_only_its_own_call() {
     simulate(&Arc::default(), PeerSecurity::Insecure, async {
         let peers = peers(PeerSecurity::Insecure);
         let calling = peers.clone();
@@ -167,7 +167,7 @@ fn a_panic_is_told_to_its_caller_and_to_nobody_else() {
 }
 
 #[test]
-fn a_node_of_another_cluster_is_told_so_and_comes_in_once_it_says_otherwise() {
+fn handshake_rejects_node_of_another_cluster() {
     simulate(&Arc::default(), PeerSecurity::Insecure, async {
         let peers = Peers::new(Arc::new(TurmoilNet), Hello { cluster: 8, node: 0 }, PeerSecurity::Insecure);
         let error = peers.call(SERVER, Lane::Control, b"n".into(), LONG).await.unwrap_err();
@@ -178,7 +178,7 @@ fn a_node_of_another_cluster_is_told_so_and_comes_in_once_it_says_otherwise() {
         );
         peers.set_hello(Hello { cluster: CLUSTER, node: 5 });
         assert_eq!(peers.call(SERVER, Lane::Control, b"n".into(), LONG).await.unwrap(), 5_u64.to_le_bytes());
-        // Also where it was let in before.
+        // A new identity is checked even if the old one was accepted.
         peers.set_hello(Hello { cluster: 8, node: 5 });
         let error = peers.call(SERVER, Lane::Control, b"n".into(), LONG).await.unwrap_err();
         assert!(matches!(error.source, Failure::Refused(r) if r == refusal), "{error}");
@@ -186,7 +186,7 @@ fn a_node_of_another_cluster_is_told_so_and_comes_in_once_it_says_otherwise() {
 }
 
 #[test]
-fn the_machines_own_sockets_carry_a_megabyte() {
+fn real_sockets_carry_one_megabyte() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
         let acceptor = Sockets.listen("127.0.0.1:0").await.unwrap();
@@ -200,7 +200,7 @@ fn the_machines_own_sockets_carry_a_megabyte() {
 }
 
 #[test]
-fn visitors_leave_room_for_nodes() {
+fn cluster_clients_leave_connections_for_nodes() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let acceptor = Sockets.listen("127.0.0.1:0").await.unwrap();
@@ -221,10 +221,11 @@ fn visitors_leave_room_for_nodes() {
     });
 }
 
-/// What one node has seen: when, whom it called, and whether it was answered.
+/// A log of calls: the time, the caller and callee, and whether the call succeeded.
 type Story = Vec<(Duration, String, bool)>;
 
-/// Three nodes call each other for 30 seconds while links break and mend, then everybody has to reach everybody.
+/// Runs three nodes that call each other for 30 seconds of random link failures, then checks that all can reach each
+/// other.
 fn weather(seed: u64) -> Story {
     const NODES: [&str; 3] = ["a", "b", "c"];
     let story = Arc::new(Mutex::new(Story::new()));
@@ -254,7 +255,7 @@ fn weather(seed: u64) -> Story {
                 }
                 sleep(Duration::from_millis(50)).await;
             }
-            // The others are not through yet.
+            // Keep serving until the other nodes have finished.
             sleep(Duration::from_secs(5)).await;
             Ok(())
         });
@@ -272,12 +273,16 @@ fn weather(seed: u64) -> Story {
 }
 
 #[test]
-fn links_that_break_are_made_anew_and_the_same_seed_is_the_same_run() {
+fn broken_links_reconnect_and_runs_are_deterministic() {
     for seed in 0..2 {
         println!("seed {seed}");
         let story = weather(seed);
         let answered = story.iter().filter(|(.., is_answered)| *is_answered).count();
-        assert!(answered > 100 && answered + 10 < story.len(), "{answered} of {}: no weather", story.len());
+        assert!(
+            answered > 100 && answered + 10 < story.len(),
+            "{answered} of {}: calls succeeded; expected both successes and failures",
+            story.len()
+        );
         assert_eq!(story, weather(seed));
     }
 }
@@ -293,7 +298,7 @@ mod tls {
     use tokio_rustls::rustls::pki_types::ServerName;
 
     #[test]
-    fn only_who_has_a_valid_certificate_of_the_same_authority_is_a_node() {
+    fn tls_requires_valid_certificate_from_trusted_ca() {
         let (ours, other) = (Authority::new("ours"), Authority::new("another"));
         let mut expired = CertificateParams::new(["client".to_string()]).unwrap();
         expired.not_after = date_time_ymd(2020, 1, 1);

@@ -1,4 +1,4 @@
-//! Where the nodes' connections come from: the machine's sockets, or simulated ones. The only door.
+//! The socket abstraction through which all RPC connections are made, so that tests can substitute a simulated network.
 
 use std::fmt;
 use std::future::Future;
@@ -9,31 +9,31 @@ use std::pin::Pin;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 
-/// A future that can be had from a trait object.
+/// A boxed future, for async methods of trait objects.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Makes connections, and takes them. An address is a host, by name or number, and a port.
+/// A network that opens and accepts connections. Addresses are `host:port`, with a host name or an IP address.
 pub trait Net: Send + Sync + fmt::Debug + 'static {
-    /// Reaches whoever listens there. May take as long as the system lets it.
+    /// Connects to `address`. Applies no timeout of its own.
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Stream>>>;
-    /// Port 0 is any that is free; [`Acceptor::address`] says which.
+    /// Listens on `address`. Port 0 selects a free port, which [`Acceptor::address`] reports.
     fn listen<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Acceptor>>>;
 }
 
-/// Bytes both ways, in order.
+/// An ordered, bidirectional byte stream.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
-/// A port on which somebody listens.
+/// A listening socket.
 pub trait Acceptor: Send {
-    /// The next connection, and where it comes from. Loses none when it is dropped.
+    /// Waits for the next connection and returns it with the peer's address. Cancel safe: no connection is lost.
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>>;
-    /// Where it listens.
+    /// Returns the local address of the listening socket.
     fn address(&self) -> SocketAddr;
 }
 
-/// The machine's own network.
+/// The real network, using the operating system's TCP sockets.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sockets;
 
@@ -74,7 +74,7 @@ impl Acceptor for Port {
     }
 }
 
-/// An address without its port, and an IPv6 address without its brackets.
+/// Returns the host part of `host:port`, without the brackets of an IPv6 address.
 pub(crate) fn host(address: &str) -> &str {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)

@@ -1,14 +1,14 @@
-//! The network of a simulated cluster: hosts by name, links that are cut, slow or broken, and a clock that jumps.
+//! A simulated network based on turmoil, with named hosts, link faults and a virtual clock.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use turmoil::net::{TcpListener, TcpStream};
 
-// Of whoever declares this file: the tests of the whole cluster do too.
+// The path is relative, because the cluster's integration tests also include this file as a module.
 use super::transport::{Acceptor, BoxFuture, Net, Stream};
 
-/// The network that the host is in which runs this; only within a simulation of turmoil.
+/// The simulated network of the current turmoil host. Usable only inside a turmoil simulation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TurmoilNet;
 
@@ -17,12 +17,12 @@ impl Net for TurmoilNet {
         Box::pin(async move { Ok(Box::new(TcpStream::connect(address).await?) as Box<dyn Stream>) })
     }
 
-    /// On all addresses of the host: it knows no others.
+    /// Listens on all addresses of the simulated host, ignoring the host part of `address`.
     fn listen<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Acceptor>>> {
         Box::pin(async move {
             let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
             let port =
-                port.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "an address ends with a port"))?;
+                port.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the address must end with a port"))?;
             let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await?;
             let address = listener.local_addr()?;
             Ok(Box::new(Port { listener, address }) as Box<dyn Acceptor>)

@@ -40,7 +40,7 @@ pub(crate) async fn settle(node: &Node) -> Result<Identity> {
     let founders = node.config().founders();
     let (attempt, mut has_met_a_member) = (node.draw() as u64, false);
     if founders == [address.clone()] && !node.config().is_address_new {
-        tokio::time::sleep(3 * isr_monitor::INTERVAL).await; // N-2
+        tokio::time::sleep(3 * isr_monitor::INTERVAL).await; // NODE-2
     }
     loop {
         let (mut new, mut refusal) = (Vec::new(), None);
@@ -108,7 +108,7 @@ pub(crate) async fn found(node: &Node, identity: &Identity) -> Result<()> {
             let has_leader = raft.metrics().borrow().current_leader.is_some();
             let is_first = placed == founders.len() && u64::from(shard) % placed as u64 + 1 == identity.node;
             if is_first || is_late || has_leader {
-                raft.runtime_config().elect(true); // N-4
+                raft.runtime_config().elect(true); // NODE-4
             }
             if is_first && node.taken_up().wal.vote(shard).is_none() {
                 // Campaign without waiting for the election timeout. This fails only if the node has stopped.

@@ -214,14 +214,14 @@ impl Donors<'_> {
     }
 }
 
-/// Reads all that the node has, slowly and again and again: damage is to be found while others still have the records.
+/// Periodically reads all local records at a low rate, to find corruption while other replicas still have the data.
 pub(crate) async fn scrub(node: Arc<Node>) {
     while let Some(interval) = node.config().scrub_interval {
         sleep(interval.max(SCRUB_PAUSE)).await;
         for (_, topic) in node.registry().home().meta.topics() {
             for partition in 0..topic.config.partitions {
                 let log = || own_log(&node, (topic.id, partition)).ok().flatten();
-                // Producers may be faster than this.
+                // Fix the end offset up front, because producers may append faster than the scrub reads.
                 let (mut next, end) = (0, blocking(log).map_or(0, |log| log.end()));
                 while next < end {
                     next = blocking(|| log()?.scrub(next, SCRUB_BYTES)).unwrap_or(end);

@@ -1,9 +1,12 @@
-//! How a node comes to have the records of a shard, and gives them up, as the
-//! [placement](crate::cluster::raft::placement) says. Meanwhile, and afterwards, it reads them from others.
+//! Fetches or discards a shard's records on this node, following the [placement](crate::cluster::raft::placement).
+//! While the node has no complete replica, it reads the records from other nodes.
 //!
-//! - K-1: a replica serves, and says that it may vote, once it has every record and is as far as its leader was a moment ago.
-//! - K-2: records are discarded when the leader has applied a membership without this node, and is no less far than its log.
-//! - K-3: that a shard is remote is on the disk before the first file goes, and until the last has come.
+//! - REPLICA-1: a replica serves reads, and reports that it may vote, only once it has every record and has reached the
+//!   leader's recent applied index.
+//! - REPLICA-2: records are discarded only after the leader has applied a membership without this node, and has applied
+//!   at least as far as this node's log reaches.
+//! - REPLICA-3: the shard is persisted as remote before the first file is deleted, and stays so until the last record
+//!   has been fetched.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -22,10 +25,10 @@ use crate::cluster::raft::{NodeId, ShardId};
 use crate::common::error::Result;
 use crate::net::task::first;
 
-/// How often a node looks whether it is to have a shard, and asks how one is that it has not.
+/// The interval at which a node checks the placement, and polls the leader of a shard that is not local.
 const ROUND: Duration = Duration::from_millis(200);
 
-/// One node's part in one shard.
+/// The task that catches up or removes this node's replica of one shard.
 pub(crate) struct Custody {
     pub(crate) node: Arc<Node>,
     pub(crate) id: NodeId,
@@ -33,15 +36,15 @@ pub(crate) struct Custody {
 }
 
 impl Custody {
-    /// Runs as long as the node does.
+    /// Manages the replica for as long as the node runs.
     ///
     /// # Errors
-    /// What the node could not do with its files (M-3).
+    /// A local storage error, after which the node must stop (SM-3).
     pub(crate) async fn run(self) -> Result<Infallible> {
         if self.is_remote() {
             self.node.rafts()[self.shard as usize].runtime_config().elect(false);
         }
-        // Fetching takes long, and sends need to know the leader meanwhile.
+        // Run both concurrently: fetching can take long, and sends need to know the leader meanwhile.
         first(self.keep(), async { Ok(self.watch().await) }).await
     }
 
@@ -49,14 +52,15 @@ impl Custody {
         self.node.proposals().line(self.shard).is_remote()
     }
 
-    /// Not while partitions are being made: they would neither hear of it, nor be found afterwards.
+    /// Switches where the shard's records are read. Excludes metadata entries meanwhile, because a partition created
+    /// concurrently would miss the switch and not be found afterwards.
     fn set_locality(&self, locality: Locality) {
         let (first, line) = (&self.node.shard(0).ledger, self.node.proposals().line(self.shard));
         blocking(|| first.between_entries(|| line.set_locality(locality)));
     }
 
-    /// Whether the placement has the shard here. Every member has the first one; and until there is a placement all stays
-    /// as it is.
+    /// Returns whether the placement assigns the shard to this node. Always true for the metadata shard, which every
+    /// member stores, and before the first placement.
     fn is_wanted(&self) -> bool {
         let voters = self.node.shard(0).ledger.voters_for(self.shard);
         self.shard == 0 || voters.is_empty() || voters.contains(&self.id)
@@ -70,7 +74,7 @@ impl Custody {
             if topics != topics_seen && blocking(|| ledger.forget_deleted()) {
                 topics_seen = topics;
             }
-            // After a start the placement is an old one: the leader knows better.
+            // Ask the leader too, because the local placement may be outdated after a restart.
             if !self.is_remote() || self.is_wanted() && self.is_taken_in() {
                 ledger.complete_all().await?;
             }
@@ -86,7 +90,7 @@ impl Custody {
         }
     }
 
-    /// Has the replica here serve, if it has caught up (K-1).
+    /// Starts serving the shard from the local replica, if that has caught up (REPLICA-1).
     async fn take_up(&self) -> Result<()> {
         let Self { node, shard, .. } = self;
         let (heard, line) = (node.outline(*shard), node.proposals().line(*shard));
@@ -95,10 +99,10 @@ impl Custody {
         if !(self.is_taken_in() && catching_up.await.is_ok()) {
             return Ok(());
         }
-        node.note(|identity| _ = identity.remote.remove(shard)).await?; // K-3
+        node.note(|identity| _ = identity.remote.remove(shard)).await?; // REPLICA-3
         self.set_locality(Locality::Local);
         node.rafts()[*shard as usize].runtime_config().elect(true);
-        // Whoever was told of a change meanwhile has not waited for this replica.
+        // Apply the changes acknowledged meanwhile, whose callers did not wait for this replica.
         while timeout(ROUND, ledger.applied().until(line.told())).await.is_err() && self.is_wanted() {}
         blocking(|| node.partitions_of(*shard).iter().for_each(|partition| partition.read_locally()));
         Ok(())
@@ -109,29 +113,29 @@ impl Custody {
         heard.is_leaders() && heard.has(self.id)
     }
 
-    /// K-2. A node that leaves the cluster keeps its directory as it is.
+    /// Returns whether the local records may be discarded (REPLICA-2). A node that leaves the cluster keeps its files.
     fn is_taken_out(&self) -> bool {
         let (heard, last) = (self.node.outline(self.shard), self.node.taken_up().wal.extent(self.shard).last);
         let stays = self.node.members().get(&self.id).is_some_and(|member| !member.is_leaving);
         stays && heard.is_leaders() && heard.has_let_go(self.id) && heard.applied >= last
     }
 
-    /// Discards the records. Whether that could be done now.
+    /// Discards the shard's local records. Returns `false` if they are being written, in which case the caller retries.
     async fn give_up(&self) -> Result<bool> {
         let Self { node, shard, .. } = self;
-        node.note(|identity| _ = identity.remote.insert(*shard)).await?; // K-3
+        node.note(|identity| _ = identity.remote.insert(*shard)).await?; // REPLICA-3
         self.set_locality(Locality::Remote);
-        // It may not have heard that it has no vote any more.
+        // The replica may not have learned that it is no longer a voter, so keep it from campaigning.
         node.rafts()[*shard as usize].runtime_config().elect(false);
         let ledger = &node.shard(*shard).ledger;
         let is_done = ledger.space().until_there(|| ledger.discard(&node.partitions_of(*shard))).await?;
         blocking(|| node.registry().home().housekeeper.measure());
-        // Nobody would tell it again how much of its log is committed.
+        // Take a snapshot, because after a restart no leader would report the commit index to this replica.
         let _ = node.rafts()[*shard as usize].trigger().snapshot().await;
         Ok(is_done)
     }
 
-    /// Asks others how the shard is, while the replica here may not be told.
+    /// Polls other nodes for the shard's leader and offsets while the local replica may receive no updates.
     async fn watch(&self) -> Infallible {
         let Self { node, shard, .. } = self;
         loop {
@@ -157,7 +161,8 @@ impl Custody {
         }
     }
 
-    /// Asks who led last, then the other voters, then anybody, until one says that it leads.
+    /// Fetches the shard info from the leader. Tries the last known leader, then the other voters, then all other
+    /// members.
     async fn ask_leader(&self) -> Option<Outline> {
         let Self { node, shard, .. } = self;
         let known = node.outline(*shard);
@@ -173,7 +178,8 @@ impl Custody {
 }
 
 impl Node {
-    /// The partitions of a shard, opened if need be. One that cannot be opened says so to whoever uses it.
+    /// Returns the partitions of a shard, opening them if needed. Skips any that fail to open; their users get the
+    /// error.
     pub(crate) fn partitions_of(&self, shard: ShardId) -> Vec<Arc<Partition>> {
         let places = places_in(&self.registry().home().meta, shard, self.rafts().len());
         places.filter_map(|(_, at)| self.registry().partition(at).ok()).collect()

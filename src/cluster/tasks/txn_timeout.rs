@@ -1,5 +1,5 @@
-//! What a node does for the transactions of Kafka's clients as long as it runs, whether or not anybody asks: readers wait for
-//! each to end, and its producer may be gone.
+//! Background tasks that complete Kafka transactions without a client request. `read_committed` consumers wait for
+//! every transaction to end, even if its producer has crashed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,29 +11,29 @@ use crate::cluster::node::Node;
 use crate::cluster::raft::runtime::blocking;
 use crate::kafka::txn::coordinator::Transactions;
 
-/// How often a node that coordinates looks for transactions that nobody ends.
+/// The interval at which the transaction coordinator checks for timed-out transactions.
 const ROUND: Duration = Duration::from_millis(250);
 
-/// Has readers here hear of whatever ends, by whichever node.
+/// Loads transaction state changes as the metadata shard applies them, so that local consumers see transactions end.
 pub(crate) async fn hear(node: Arc<Node>) {
     let (applied, transactions) = (node.shard(0).ledger.applied(), Transactions::of(node.broker()));
     loop {
         let heard = applied.index();
         if transactions.has_news() {
-            // What cannot be read is tried again with the next, and by whoever reads.
+            // A failed read is retried after the next entry, and by any consumer that needs the state.
             let _ = blocking(|| transactions.book());
         }
         applied.until(heard + 1).await;
     }
 }
 
-/// Ends, while this node coordinates, what its predecessor has left, and transactions whose time is up.
+/// While this node is the coordinator, completes the previous coordinator's transactions and aborts timed-out ones.
 pub(crate) async fn look_after(node: Arc<Node>) {
     let transactions = Transactions::of(node.broker());
     loop {
         if blocking(|| transactions.is_work()) {
             let broker = node.broker().clone();
-            // It waits for other nodes: not in a thread that answers them. What fails is tried again in the next round.
+            // This blocks on other nodes, so keep it off the threads that serve them. A failure is retried next round.
             let _ = spawn_blocking(move || Transactions::look_after(&broker)).await;
         }
         sleep(ROUND).await;

@@ -1,6 +1,6 @@
-//! Who waits for whom on a node. Its runtime may have one thread, which brings every decision and every timeout.
+//! Deadlock tests. A node's runtime may have a single thread, which has to drive every commit and every timeout.
 //!
-//! What fails in the field: a node that answers nothing any more, and does not close.
+//! They guard against a node that stops responding and cannot be closed.
 
 use std::sync::mpsc::channel;
 use std::sync::{Arc, OnceLock};
@@ -15,7 +15,7 @@ use crate::cluster::config::Cluster;
 use crate::cluster::node::Node;
 use crate::common::types::{Offset, Timestamp};
 
-/// A cluster of one node with one shard, and a partition of it.
+/// Starts a single-node cluster with one shard, and returns it with one of its partitions.
 fn open() -> (Broker, Arc<Node>, Arc<Partition>) {
     let cluster = Cluster::new("a", "127.0.0.1:0").shards(1).insecure();
     let broker = Broker::builder().in_memory().cluster(cluster).open().expect("a node");
@@ -24,30 +24,30 @@ fn open() -> (Broker, Arc<Node>, Arc<Partition>) {
     (broker, node, partition)
 }
 
-/// Does something in a thread that is left behind if it hangs.
+/// Runs `work` on another thread, and panics if it has not finished within 60 seconds.
 fn ends<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'static) -> R {
     let (tell, told) = channel();
     std::thread::spawn(move || tell.send(work()));
-    told.recv_timeout(Duration::from_secs(60)).expect("it ends")
+    told.recv_timeout(Duration::from_secs(60)).expect("the work finishes without deadlock")
 }
 
-/// Appends twice as much as may be under way. One batch begins a gap's width behind the first.
+/// Appends twice as many records as may be in flight. One batch starts exactly `GAP` offsets after the first.
 fn flood(claim: &Arc<Claim>) {
     let (claim, count) = (Arc::clone(claim), GAP / 2);
     ends(move || (0..4).for_each(|_| _ = claim.append(filler(count).to_vec(), count, Timestamp(0)).expect("taken")));
 }
 
 #[test]
-fn however_much_is_noted_at_once_nobody_waits_for_a_decision_under_the_tables_lock() {
+fn changelog_append_never_waits_for_commit_under_lock() {
     let (_broker, node, partition) = open();
     let claim = Arc::new(Claim::new(&partition).expect("claimed"));
-    node.shard(0).ledger.between_entries(|| flood(&claim)); // J-5
+    node.shard(0).ledger.between_entries(|| flood(&claim)); // CHANGELOG-5
     claim.wait(claim.end()).expect("decided");
     assert_eq!(partition.log().end(), 3 * Offset::from(GAP));
 }
 
 #[test]
-fn nothing_of_what_was_held_back_comes_behind_the_next_claim() {
+fn held_back_appends_are_dropped_after_next_fence() {
     let (_broker, node, partition) = open();
     let claim = Arc::new(Claim::new(&partition).expect("claimed"));
     node.shard(0).ledger.between_entries(|| {
@@ -56,17 +56,17 @@ fn nothing_of_what_was_held_back_comes_behind_the_next_claim() {
         flood(&claim);
     });
     assert_eq!(claim.confirm().map_err(|error| error.kind()), Err("not_coordinator"));
-    assert_eq!(partition.log().end(), 2 * Offset::from(GAP), "two claims, and nothing else"); // J-4
+    assert_eq!(partition.log().end(), 2 * Offset::from(GAP), "two claims, and nothing else"); // CHANGELOG-4
 }
 
-/// Two clients of the Kafka port held up all others.
+/// Otherwise two Kafka clients could block all others.
 #[test]
-fn while_the_offsets_are_being_claimed_nobody_waits_who_must_not() {
+fn non_blocking_calls_return_while_offsets_are_loading() {
     let (_broker, node, _) = open();
     std::thread::scope(|scope| {
         node.shard(0).ledger.between_entries(|| {
             scope.spawn(|| node.groups().offsets());
-            // Nothing tells when it has come to wait. Where it is late, less is found.
+            // There is no signal that the thread is blocked. If it is late, the test only checks less.
             std::thread::sleep(Duration::from_millis(300));
             let groups = Arc::clone(node.groups());
             let found = ends(move || (groups.offsets_if_open().is_some(), groups.reserve("g").map(drop)));
@@ -76,14 +76,14 @@ fn while_the_offsets_are_being_claimed_nobody_waits_who_must_not() {
 }
 
 #[test]
-fn who_joins_a_group_while_the_broker_closes_is_told() {
+fn joining_group_after_close_returns_closed() {
     let (broker, node, _) = open();
     broker.clone().close(Duration::from_secs(30)).expect("closed");
     assert!(ends(move || node.groups().take("g").is_err_and(|error| error.is_closed())));
 }
 
 #[test]
-fn more_who_wait_than_the_runtime_has_threads_leave_it_one() {
+fn many_blocked_callers_leave_runtime_thread_free() {
     let (_broker, node, _) = open();
     let (theirs, decided) = (Arc::clone(&node), Arc::new(OnceLock::new()));
     let asking = async move {

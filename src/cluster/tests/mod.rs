@@ -1,4 +1,4 @@
-//! Cluster tests that need private items.
+//! Cluster tests that need private items: `transactions` across nodes, and `deadlock` scenarios on one node.
 
 #[cfg(test)]
 pub(crate) mod transactions;

@@ -1,8 +1,8 @@
-//! Transactions of Kafka's clients over three nodes, by what their handlers call: so a batch can be late, and a coordinator
-//! be lost between two steps.
+//! Tests of Kafka transactions on three nodes. They call the coordinator directly, so that they can delay a batch or
+//! stop the coordinator between two steps.
 //!
-//! What fails in the field: a record that comes behind the abort of its transaction and is read as if it counted, and readers
-//! who wait for ever for a transaction that nobody ends.
+//! They guard against a record that arrives after its transaction's abort and is read as committed, and against
+//! consumers that wait forever for a transaction that never ends.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -41,7 +41,8 @@ fn seeds<const COUNT: usize>() -> [String; COUNT] {
     listeners.map(|listener| listener.local_addr().expect("it is bound").to_string())
 }
 
-/// A node in a cluster of two shards, founded by the first three. It has a directory, or none.
+/// Starts node `at` of a two-shard cluster whose initial members are the first three seeds. In memory if `dir` is
+/// `None`.
 fn node(at: usize, seeds: &[String], dir: Option<&Path>) -> Broker {
     let cluster = Cluster::new(["a", "b", "c", "d"][at], &seeds[at]).seeds(&seeds[..3]).bootstrap_expect(3);
     let builder = match dir {
@@ -51,7 +52,8 @@ fn node(at: usize, seeds: &[String], dir: Option<&Path>) -> Broker {
     builder.cluster(cluster.shards(2).insecure()).open().expect("a node")
 }
 
-/// Three nodes with a topic `t`, and the place of the one that coordinates. Of two shards it leads one alone.
+/// Starts three nodes with a topic `t`, and returns them with the index of the coordinator, which leads one of the two
+/// shards.
 fn open() -> (Vec<Broker>, usize) {
     let seeds = seeds::<3>();
     let nodes: Vec<_> = (0..3).map(|at| node(at, &seeds, None)).collect();
@@ -112,7 +114,7 @@ impl Loader {
         book(coordinator).end(coordinator, self.claim(), outcome).expect("it ends");
     }
 
-    /// Has a batch decided, by whichever node has it: as if it had been on its way there since before anything else.
+    /// Appends a batch through any node without the handler's checks, as if the batch had been delayed in the network.
     fn send(&self, node: &Broker, index: u32, base_sequence: i32) -> Result<Offset> {
         let mut builder = BatchBuilder::new();
         builder.stamp(ProducerStamp { id: self.id, epoch: self.epoch, base_sequence });
@@ -125,7 +127,7 @@ impl Loader {
     }
 }
 
-/// How far readers of committed records come, and how far there is anything.
+/// Returns the last stable offset and the high watermark of a partition.
 fn ends(node: &Broker, index: u32) -> (Offset, Offset) {
     let partition = partition(node, index);
     let visible = partition.log().visible_end(Visibility::Committed);
@@ -133,13 +135,13 @@ fn ends(node: &Broker, index: u32) -> (Offset, Offset) {
     (book.map_or(visible, |book| book.stable_end(partition.log().place(), visible)), visible)
 }
 
-/// Whether readers of committed records see all there is, on all nodes.
+/// Returns whether the last stable offset equals the high watermark for every partition on every node.
 fn is_all_over(nodes: &[Broker]) -> bool {
     let is_over = |node: &Broker| (0..2).all(|index| ends(node, index).0 == ends(node, index).1);
     nodes.iter().all(is_over)
 }
 
-/// What readers of a partition on a node are told of aborted transactions: first offsets and producers.
+/// Returns the first offset and producer ID of each aborted transaction that a node reports for a partition.
 fn aborted(node: &Broker, index: u32) -> Vec<(Offset, i64)> {
     let (partition, book) = (partition(node, index), Transactions::of(node).book().expect("it is read"));
     let aborted = book.map(|book| book.aborted(partition.log().place(), 0..partition.log().end()));
@@ -147,7 +149,7 @@ fn aborted(node: &Broker, index: u32) -> Vec<(Offset, i64)> {
 }
 
 #[test]
-fn a_batch_that_comes_behind_the_end_of_its_transaction_is_refused_by_all_nodes() {
+fn batch_after_transaction_end_is_rejected_by_all_nodes() {
     let (nodes, at) = open();
     let (coordinator, other) = (&nodes[at], &nodes[(at + 1) % 3]);
     let loader = Loader::begin(coordinator, "loader", TIMEOUT);
@@ -165,7 +167,7 @@ fn a_batch_that_comes_behind_the_end_of_its_transaction_is_refused_by_all_nodes(
             assert_eq!(refused(loader.send(node, 0, sequence + 1)), Err("no_transaction"), "{outcome:?}");
         }
     }
-    // Whoever is not sure what has come of a batch goes on under the next epoch, and so does its successor.
+    // A producer that is unsure of a batch's outcome continues with the next epoch, and so does its successor.
     let successor = Loader::begin(coordinator, "loader", TIMEOUT);
     successor.add(coordinator);
     assert_eq!(refused(loader.send(other, 0, 2)), Err("producer_fenced"));
@@ -177,7 +179,7 @@ fn a_batch_that_comes_behind_the_end_of_its_transaction_is_refused_by_all_nodes(
 }
 
 #[test]
-fn what_a_lost_coordinator_has_decided_the_next_one_carries_out_by_itself() {
+fn new_coordinator_completes_prepared_transactions() {
     let (mut nodes, at) = open();
     let begin = |name| Loader::begin(&nodes[at], name, TIMEOUT);
     let [kept, dropped] = ["kept", "dropped"].map(begin);
@@ -189,7 +191,7 @@ fn what_a_lost_coordinator_has_decided_the_next_one_carries_out_by_itself() {
     let commit = PendingCommit { offset: 7, leader_epoch: None, metadata: String::new() };
     let book = book(&nodes[at]);
     book.commit_later(&nodes[at], kept.claim(), "readers", vec![(place, commit)]).expect("it may");
-    // It gets no further than that.
+    // Hold these locks so that the coordinator persists the outcomes but cannot write the markers.
     let endings = [&kept, &dropped].map(|loader| book.ending(loader.name));
     let held = endings.each_ref().map(|ending| ending.lock());
     book.decide(kept.name, Stage::Committing);
@@ -209,40 +211,40 @@ fn what_a_lost_coordinator_has_decided_the_next_one_carries_out_by_itself() {
 }
 
 #[test]
-fn a_transaction_whose_time_is_up_is_given_up_though_nobody_asks() {
+fn timed_out_transaction_is_aborted_without_client_request() {
     let (nodes, at) = open();
     let loader = Loader::begin(&nodes[at], "loader", Duration::from_secs(5));
     loader.add(&nodes[at]);
     loader.send(&nodes[at], 1, 0).expect("it is open");
-    until("somebody gives it up", || nodes.iter().all(|node| aborted(node, 1) == [(0, loader.id)]));
+    until("the abort", || nodes.iter().all(|node| aborted(node, 1) == [(0, loader.id)]));
     assert!(is_all_over(&nodes));
     let ended = book(&nodes[at]).end(&nodes[at], loader.claim(), Outcome::Committed);
     assert_eq!(ended, Err(error_code::PRODUCER_FENCED));
 }
 
 #[test]
-fn a_coordinator_that_was_succeeded_and_has_not_heard_of_it_tells_nobody_that_all_is_well() {
+fn fenced_coordinator_returns_not_coordinator() {
     let (nodes, at) = open();
     let loader = Loader::begin(&nodes[at], "loader", TIMEOUT);
     loader.add(&nodes[at]);
     loader.end(&nodes[at], Outcome::Committed);
     loader.end(&nodes[at], Outcome::Committed);
     let book = book(&nodes[at]);
-    // Another keeps the book: perhaps the producer has gone on there, and this is about its next transaction.
+    // Another node becomes the coordinator. The producer may have continued there with its next transaction.
     Journal::open(nodes[(at + 1) % 3].registry(), "__transaction_state", |_, _| Ok(())).expect("claimed");
     let ended = book.end(&nodes[at], loader.claim(), Outcome::Committed);
     assert_eq!(ended, Err(error_code::NOT_COORDINATOR));
     assert_eq!(book.refuse(error_code::PRODUCER_FENCED), error_code::NOT_COORDINATOR);
 }
 
-/// Has a node note how far its shards are, and forget how they came there.
+/// Makes a node snapshot every shard and purge its Raft log.
 fn checkpoint(node: &Broker) {
     let cluster = node.cluster().expect("a cluster");
     for raft in cluster.node().expect("it is a member").rafts() {
         let noted = || raft.metrics().borrow().snapshot.map(|noted| noted.index);
         let applied = raft.metrics().borrow().last_applied.map(|applied| applied.index);
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-        // The engine passes over it while it is making one.
+        // openraft ignores the trigger while it is building a snapshot, so repeat it.
         until("it is noted", || runtime.block_on(raft.trigger().snapshot()).is_ok() && noted() >= applied);
         runtime.block_on(raft.trigger().purge_log(noted().expect("it was noted"))).expect("it runs");
         until("the rest is gone", || raft.metrics().borrow().purged.map(|purged| purged.index) >= applied);
@@ -250,7 +252,7 @@ fn checkpoint(node: &Broker) {
 }
 
 #[test]
-fn a_replica_that_comes_back_or_is_new_knows_which_transactions_are_open() {
+fn restarted_or_new_replica_knows_open_transactions() {
     let (dir, seeds) = (tempfile::tempdir().expect("a directory"), seeds::<4>());
     let open = |at| node(at, &seeds, Some(dir.path()));
     let mut nodes: Vec<_> = (0..3).map(open).collect();
