@@ -43,7 +43,7 @@ pub(crate) struct Proposals {
     ended: Mutex<Option<Error>>,
     routes: Arc<Routes>,
     open: Arc<Open>,
-    /// Whether a member ran the first release when it last answered.
+    /// True if any member reported the first release's feature level in its latest ISR check response.
     has_older_member: AtomicBool,
 }
 

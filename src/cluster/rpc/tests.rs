@@ -280,7 +280,7 @@ fn broken_links_reconnect_and_runs_are_deterministic() {
         let answered = story.iter().filter(|(.., is_answered)| *is_answered).count();
         assert!(
             answered > 100 && answered + 10 < story.len(),
-            "{answered} of {}: calls succeeded; expected both successes and failures",
+            "{answered} of {} calls succeeded; expected both successes and failures",
             story.len()
         );
         assert_eq!(story, weather(seed));
