@@ -7,10 +7,9 @@
 //! To add an API:
 //!
 //! 1. Define its request and response in [`messages`](crate::kafka::protocol::messages), if they are not there yet.
-//! 2. Write the handler in the module for its area:
-//!    `async fn name(session: &RequestContext, request: NameRequest<'_>, version: i16) ->
-//!    Option<NameResponse<'static>>`.
-//!    The handler must authorize the request itself. It returns `None` if the client expects no response.
+//! 2. Write the handler in the module for its area: an `async fn` that takes `&RequestContext`, the request and the
+//!    `i16` version, and returns `Some(response)`, or `None` if the client expects no response. The handler must
+//!    authorize the request itself.
 //! 3. Add a line to the table. If only the coordinator may handle the API, also list it in [`not_coordinator`].
 
 pub(super) mod produce;

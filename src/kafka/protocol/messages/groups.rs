@@ -147,7 +147,7 @@ messages! {
     struct ConsumerGroupHeartbeatRequest: 68, 0..=1, flexible 0 {
         group_id: Cow<'a, str>,
         member_id: Cow<'a, str>,
-        /// 0 to join, -1 to leave, -2 to leave for a while as a static member.
+        /// The member epoch: 0 to join, -1 to leave, -2 for a static member to leave temporarily.
         member_epoch: i32,
         instance_id: Option<Cow<'a, str>> = None,
         rack_id: Option<Cow<'a, str>> = None,

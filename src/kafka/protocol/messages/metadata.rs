@@ -14,7 +14,7 @@ messages! {
         include_topic_authorized_operations: bool [8..],
     }
 
-    /// A topic by its name or, since version 10, its id in [`MetadataRequest`].
+    /// A topic in [`MetadataRequest`], identified by name or, from version 10, by ID.
     struct MetadataRequestTopic {
         topic_id: [u8; 16] [10..],
         name: Option<Cow<'a, str>> [0.., null 10..],

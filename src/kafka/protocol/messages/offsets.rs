@@ -64,7 +64,7 @@ messages! {
     /// A partition and an epoch in [`OffsetForLeaderEpochRequest`].
     struct OffsetForLeaderPartition {
         partition: i32,
-        /// What the client takes for the current one; -1 if it does not say.
+        /// The leader epoch that the client believes is current, or -1 if unknown.
         current_leader_epoch: i32 = -1,
         leader_epoch: i32,
     }

@@ -72,7 +72,7 @@ messages! {
         rack: Option<Cow<'a, str>> = None,
     }
 
-    /// One partition's batches and the offset ranges that the member has acquired in [`ShareFetchResponse`].
+    /// One partition's batches in [`ShareFetchResponse`], with the offset ranges that the member has acquired.
     struct PartitionData {
         partition_index: i32,
         error_code: i16,
@@ -91,7 +91,7 @@ messages! {
         leader_epoch: i32,
     }
 
-    /// An offset range that the member holds until the acquisition lock times out in [`ShareFetchResponse`].
+    /// An offset range in [`ShareFetchResponse`] that the member holds until the acquisition lock times out.
     struct AcquiredRecords {
         first_offset: i64,
         last_offset: i64,
