@@ -534,3 +534,27 @@ fn stopping_run_is_not_evicted_while_finishing_last_record() {
         assert_eq!(run.join().expect("no panic").expect("the run succeeds").records, 1);
     });
 }
+
+#[test]
+fn throttled_run_continues_when_the_throttle_ends() {
+    const RECORDS: u64 = 6;
+    let (broker, topic) = topic_of(1, 1, 0);
+    let value = vec![0; 100_000];
+    for _ in 0..RECORDS {
+        quick(&topic).send(Record::new(&value)).expect("the record is sent");
+    }
+    let quota = headwater::Quota { fetch_bytes: Some(300_000), ..headwater::Quota::default() };
+    broker.quotas().set(headwater::QuotaEntity::Topic(Some(topic.name().clone())), quota).expect("the quota is set");
+
+    let (stop, (done, finished)) = (Stop::new(), std::sync::mpsc::channel());
+    let mut consumer = member(&broker);
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            let run = consumer.for_each_key(1).max_in_flight(1).commit_every(Duration::ZERO).until(&stop);
+            run.run(|record| if record.offset() == RECORDS - 1 { done.send(()) } else { Ok(()) }).expect("no failure");
+        });
+        let last = finished.recv_timeout(Duration::from_secs(20));
+        stop.stop();
+        last.expect("the last record is processed without any other event");
+    });
+}
